@@ -69,7 +69,7 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
             &secret_file,
             &[&secret[..], b"\n"].concat(),
             0o600,
-            user.owner(),
+            user.owner_for_private_files(),
         )?;
         print_report(&format!(
             "wrote {which} secret to `{}`\n",

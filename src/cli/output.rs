@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use super::terminal::Screen;
 use chinthe_config::{ErrorReport, Failure};
-use chinthe_privileged::launcher::log::with_priorities;
+use chinthe_privileged::launcher::log::with_priorities_if_journal;
 
 /// The exit status of most commands that fail.
 pub(super) const FAILED: u8 = 1;
@@ -40,6 +40,6 @@ pub(super) fn print_report(text: &str) -> Result<(), ErrorReport> {
 
 /// Prints to standard error, and ignores errors.
 pub(super) fn print_error(text: &str) {
-    let text = with_priorities(&Screen::of(&io::stderr()).format(text));
+    let text = with_priorities_if_journal(&Screen::of(&io::stderr()).format(text));
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }

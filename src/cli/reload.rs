@@ -8,7 +8,7 @@ use super::arguments::ChangeArguments;
 use super::output::print;
 use crate::doctor;
 use chinthe_config::{self as config, ErrorReport, Failure};
-use chinthe_node::trial::{Forecast, Tolerance, judge, removal_warnings};
+use chinthe_node::trial::{Forecast, Tolerance, client_cutoff_warnings, judge_forecasts};
 use chinthe_report::admin::{self, ReloadScope, Reloaded};
 use chinthe_report::status::{APPLY_COMMAND, Status};
 
@@ -72,9 +72,9 @@ impl FirewallTrial {
 
     /// Prints the findings and fails if clients that are served now would be dropped.
     fn judge(&self, force: bool) -> Result<(), ErrorReport> {
-        if let Err(refusal) = judge(
+        if let Err(refusal) = judge_forecasts(
             &[(&self.node, &self.forecast)],
-            Tolerance::of_command(force),
+            Tolerance::from_force_flag(force),
         ) {
             print(&self.findings)?;
             return Err(refusal);
@@ -105,7 +105,7 @@ pub(super) fn upgrade(node: &ChangeArguments, if_new: bool) -> Result<(), ErrorR
         .then(|| config::load(&node.target.config).ok())
         .flatten()
         .and_then(|(config, _)| {
-            let warnings = removal_warnings(&config, &admin::fetch_baseline(&target).ok()?);
+            let warnings = client_cutoff_warnings(&config, &admin::fetch_baseline(&target).ok()?);
             Some((config::hex(&config::digest(&config)), warnings))
         });
     let mut reloaded = admin::upgrade(&target, token.as_deref(), if_new)?;

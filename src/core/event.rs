@@ -309,7 +309,7 @@ pub struct MemberGossip {
     /// The address of the member's admin server, if other machines can reach it.
     pub admin: Option<SocketAddr>,
     /// The nodes that the member has on record but that don't run: its
-    /// [`Roster::absent`](crate::Roster::absent).
+    /// [`Roster::absent_node_records`](crate::Roster::absent).
     pub absent_nodes: Vec<(MemberId, NodeRecord)>,
     /// The stamps of the operator overrides whose backend, VIP or node the member doesn't have: its
     /// [`Core::orphaned_overrides`](crate::Core::orphaned_overrides).
@@ -344,7 +344,7 @@ pub enum Output {
     /// Send the guard process an order about a VIP, such as to probe, hold or release its
     /// addresses.
     Order(VipId, VipOrder),
-    /// Send the guard the new [`shares`](crate::VipInstance::shares) of a VIP, which determine how
+    /// Send the guard the new [shares](crate::VipInstance::connection_shares) of a VIP, which determine how
     /// it spreads new connections over the nodes.
     SharesChanged { vip: VipId },
     /// Count the open connections to the addresses of a VIP, and then reset those that `reset`
@@ -435,7 +435,7 @@ impl Effects {
     }
 
     /// Orders a health check of these backends at once.
-    pub(crate) fn check_backends(&mut self, backends: impl IntoIterator<Item = BackendId>) {
+    pub(crate) fn request_health_checks(&mut self, backends: impl IntoIterator<Item = BackendId>) {
         for backend in backends {
             self.push(Output::CheckBackend { backend });
         }

@@ -67,14 +67,14 @@ pub mod limits;
 mod control;
 
 pub use self::control::{
-    Core, Outlook, SavedState, ideal_answer, notify, round, supervisor, watch,
+    Core, Outlook, SavedState, ideal_guard_reply, notify, round, supervisor, watch,
 };
 pub use self::election::Rank;
 pub use self::election::quorum::{ChangeError, KnownLists, Quorum};
 pub use self::event::{Claimant, Input, InputKind, MemberGossip, Output, Transfers};
 pub use self::members::{
     Absence, Advertising, BLOCKED_INTERVALS, Member, MemberState, Members, Named, NodeRecord,
-    Roster, Views, suspect_after,
+    Roster, Views, silence_until_suspect,
 };
 pub use self::model::*;
 pub use self::policy::{Candidacy, Contribution, MoveRefusal, NodeOrder, Shortage};

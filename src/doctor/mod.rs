@@ -335,7 +335,7 @@ pub(crate) fn examine(
 ) -> Result<Vec<Finding>, Failure> {
     let mut case = Case::new(file, config, node)?;
     case.later_nodes = later_nodes;
-    let refusal = trial::check_host(
+    let refusal = trial::validate_config_on_host(
         &mut case.config.clone(),
         &case.identity,
         case.baseline.as_ref(),
@@ -408,7 +408,12 @@ pub(crate) fn as_daemon<T: Send>(
     });
     let of_unit = match &unit {
         Some(unit) if is_root => unit.user().and_then(|name| {
-            User::with_groups(name, unit.value("Group"), unit.words("SupplementaryGroups")).ok()
+            User::from_systemd_unit_settings(
+                name,
+                unit.value("Group"),
+                unit.words("SupplementaryGroups"),
+            )
+            .ok()
         }),
         _ => None,
     };
@@ -421,7 +426,7 @@ pub(crate) fn as_daemon<T: Send>(
             // A stopped unit has no mounts. `access` then judges the paths by its settings.
             let _ = Unit::enter_mounts();
         }
-        user?.run(action)
+        user?.run_unprivileged(action)
     };
     // A thread can't leave the unit's mounts again.
     let result = thread::scope(|scope| scope.spawn(run).join());

@@ -12,7 +12,8 @@ use strum::VariantArray;
 use chinthe_core::paths::{Clients, Host, Outcome};
 use chinthe_core::{
     CheckFailure, CheckId, Core, FailureKind, Incarnation, Input, InputKind, LinkState,
-    MemberGossip, MemberId, Message, Output, OverrideTarget, ResolvedAddress, Time, ideal_answer,
+    MemberGossip, MemberId, Message, Output, OverrideTarget, ResolvedAddress, Time,
+    ideal_guard_reply,
 };
 use chinthe_wire::{member_id, message};
 
@@ -37,7 +38,7 @@ pub(super) fn run(mut cores: [Core; 2], mut now: Time, data: &[u8]) {
         cores[node].decide(now);
         while let Some(output) = cores[node].poll_output() {
             if bits & GUARD_IS_SILENT == 0
-                && let Some(answer) = ideal_answer(&output)
+                && let Some(answer) = ideal_guard_reply(&output)
             {
                 cores[node].record(answer, now);
             }

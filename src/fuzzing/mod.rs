@@ -81,7 +81,7 @@ pub fn examples(target: &str) -> Vec<Vec<u8>> {
         "core" => vec![(0..=255).collect(), inputs::start()],
         "message" => {
             let mut core = example_core(1);
-            let advertisement = core.introduce(START);
+            let advertisement = core.build_extra_advertisement(START);
             let encoded = message::encode(&chinthe_core::Message::Advertisement(advertisement));
             vec![encoded]
         }

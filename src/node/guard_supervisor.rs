@@ -121,8 +121,8 @@ impl GuardSupervisor {
             supervisor: Supervisor::new(core),
             launcher,
             guard: None,
-            vips: guard_vips(config, interfaces, node),
-            routes: routes(config),
+            vips: vip_settings_for_guard(config, interfaces, node),
+            routes: configured_vip_routes(config),
             former_routes: BTreeSet::new(),
             shared_ports: shared_ports(config),
             served_ports: config.served_ports(),
@@ -147,7 +147,7 @@ impl GuardSupervisor {
 
     /// Starts the first guard, and waits until it has removed the addresses that an earlier process
     /// left behind.
-    pub(super) fn start(&mut self, core: &mut Core) -> Result<(), GuardError> {
+    pub(super) fn start_first_guard(&mut self, core: &mut Core) -> Result<(), GuardError> {
         self.start_guard(&BTreeMap::new(), core)?.await_start()
     }
 
@@ -163,7 +163,7 @@ impl GuardSupervisor {
             ..vip.clone()
         });
         let config = GuardConfig {
-            vips: core.guard_vips(vips.collect()),
+            vips: core.vips_for_new_guard(vips.collect()),
             routes: self.routes.clone(),
             former_routes: self
                 .former_routes
@@ -178,7 +178,7 @@ impl GuardSupervisor {
             address: self.node.address,
             instance: self.instance.number(),
             timing: self.timing,
-            sealer: self.new_sealer(core),
+            sealer: self.new_resignation_sealer(core),
         };
         (self.nodes, self.members_revision, self.has_forwarder) = Default::default();
         self.unconfined = None;
@@ -193,7 +193,7 @@ impl GuardSupervisor {
     /// Creates the encryption state for the guard's resignations, the messages with which it gives
     /// up this node's VIPs if the daemon dies. The guard sends under a random incarnation (a
     /// process id for the cluster) of its own, which the core advertises to the other nodes.
-    fn new_sealer(&self, core: &mut Core) -> Sealer {
+    fn new_resignation_sealer(&self, core: &mut Core) -> Sealer {
         let incarnation = Incarnation(random());
         core.record(Input::GuardIncarnation(incarnation), clock::now());
         self.keyring
@@ -202,38 +202,38 @@ impl GuardSupervisor {
 
     /// Queues an order about a VIP for the guard process. [`send_orders`](Self::send_orders) sends
     /// the queue.
-    pub(super) fn order_vip(&mut self, vip: VipId, order: VipOrder) {
+    pub(super) fn queue_vip_order(&mut self, vip: VipId, order: VipOrder) {
         if let VipOrder::Reset(_) = order {
             // The first guard starts before the daemon has changed its user.
-            self.order(&Order::SetDaemonUser(geteuid().as_raw()));
+            self.queue_order(&Order::SetDaemonUser(geteuid().as_raw()));
         }
         self.supervisor.record_order(&order, clock::now());
-        self.order(&Order::Vip(vip, order));
+        self.queue_order(&Order::Vip(vip, order));
     }
 
     /// Queues an order with the proportions in which the guard process has to spread a VIP's new
     /// connections over the nodes.
-    pub(super) fn set_shares(&mut self, vip: &VipInstance) {
-        self.order(&Order::SetShares(vip.id(), vip.shares().clone()));
+    pub(super) fn queue_connection_shares(&mut self, vip: &VipInstance) {
+        self.queue_order(&Order::SetShares(vip.id(), vip.connection_shares().clone()));
     }
 
     /// Replaces the cluster's secrets, also in the guard. The first one encrypts outgoing messages,
     /// and all are accepted for incoming ones.
     pub(super) fn replace_secrets(&mut self, secrets: &[Secret], core: &mut Core) {
         if self.keyring.replace(secrets.iter().map(Secret::as_bytes)) {
-            self.order(&Order::SetSealer(self.new_sealer(core)));
+            self.queue_order(&Order::SetSealer(self.new_resignation_sealer(core)));
         }
     }
 
     /// Stores this node's new IP address. The guard process gets it with the next
     /// [`set_peers`](Self::set_peers).
-    pub(super) fn set_address(&mut self, address: IpAddr) {
+    pub(super) fn set_node_address(&mut self, address: IpAddr) {
         self.node.address = address;
     }
 
     /// Sends the guard the MAC addresses of the cluster's nodes, if they have changed since the
     /// last call.
-    pub(super) fn update_nodes(&mut self, members: &Members) {
+    pub(super) fn update_node_mac_addresses(&mut self, members: &Members) {
         if self.members_revision.replace(members.revision()) == Some(members.revision()) {
             return;
         }
@@ -242,29 +242,29 @@ impl GuardSupervisor {
             .flat_map(|(_, member)| &member.advertisement().vips);
         let nodes: BTreeSet<Mac> = vips.map(|vip| vip.mac).collect();
         if nodes != self.nodes {
-            self.order(&Order::SetNodes(nodes.clone()));
+            self.queue_order(&Order::SetNodes(nodes.clone()));
             self.nodes = nodes;
         }
     }
 
     /// Tells the guard whether a service has `forward = "kernel"`, if that has changed since the
     /// last call.
-    pub(super) fn update_forwarding(&mut self, has_forwarder: bool) {
+    pub(super) fn update_has_forwarder(&mut self, has_forwarder: bool) {
         if self.has_forwarder.replace(has_forwarder) != Some(has_forwarder) {
-            self.order(&Order::SetForwarding(has_forwarder));
+            self.queue_order(&Order::SetForwarding(has_forwarder));
         }
     }
 
     /// Sets the addresses of the other nodes, to which the guard process announces that this node
     /// gives up its VIPs if the daemon dies.
     pub(super) fn set_peers(&mut self, peers: Vec<SocketAddr>) {
-        self.order(&Order::SetPeers(self.node.address, peers));
+        self.queue_order(&Order::SetPeers(self.node.address, peers));
     }
 
     /// Queues an order for the guard process, if one is running. [`send_orders`](Self::send_orders)
     /// sends the queue.
-    pub(super) fn order(&mut self, order: &Order) {
-        self.with_guard(|guard| guard.add(order));
+    pub(super) fn queue_order(&mut self, order: &Order) {
+        self.with_guard(|guard| guard.queue_order(order));
     }
 
     /// Sends the queued orders to the guard. Those that don't fit into its socket follow with the
@@ -276,7 +276,7 @@ impl GuardSupervisor {
 
     /// Returns the next reports that have arrived from the guard process, without blocking. Empty
     /// if there are none, or if no guard is running.
-    pub(super) fn receive(&mut self) -> Vec<Report> {
+    pub(super) fn receive_reports(&mut self) -> Vec<Report> {
         self.with_guard(Guard::receive).unwrap_or_default()
     }
 
@@ -287,16 +287,16 @@ impl GuardSupervisor {
         work: impl FnOnce(&mut Guard) -> Result<T, GuardError>,
     ) -> Option<T> {
         work(self.guard.as_mut()?)
-            .inspect_err(|error| self.lose(error))
+            .inspect_err(|error| self.handle_guard_loss(error))
             .ok()
     }
 
-    fn lose(&mut self, error: &GuardError) {
-        self.supervisor.lose(clock::now());
-        self.kill(Some(error));
+    fn handle_guard_loss(&mut self, error: &GuardError) {
+        self.supervisor.record_guard_lost(clock::now());
+        self.kill_guard(Some(error));
     }
 
-    fn kill(&mut self, error: Option<&GuardError>) {
+    fn kill_guard(&mut self, error: Option<&GuardError>) {
         if let Some(error) = error {
             Event::GuardLost {
                 error: &error.to_string(),
@@ -320,18 +320,22 @@ impl GuardSupervisor {
         let name = |vip: VipId| core.vip(vip).map_or("", |vip| vip.name());
         match report {
             Report::Started => {
-                if self.supervisor.has_restarted() {
+                if self.supervisor.has_replaced_failed_guard() {
                     Event::GuardStarted {}.emit();
                 }
-                if self.supervisor.is_at_rest() {
+                if self.supervisor.is_guard_up_to_date() {
                     self.former_addresses.clear();
                     self.former_routes.clear();
                 }
                 // The spreading rules need the nodes as soon as they have shares.
-                self.update_nodes(core.members());
-                core.vips().iter().for_each(|vip| self.set_shares(vip));
+                self.update_node_mac_addresses(core.members());
+                core.vips()
+                    .iter()
+                    .for_each(|vip| self.queue_connection_shares(vip));
             }
-            Report::Refused { error, hint } => self.lose(&GuardError::Refused { error, hint }),
+            Report::Refused { error, hint } => {
+                self.handle_guard_loss(&GuardError::Refused { error, hint })
+            }
             Report::Vip(vip, VipReport::Removed) if core.vip(vip).is_some() => {
                 metrics
                     .counters
@@ -372,7 +376,7 @@ impl GuardSupervisor {
                 self.foreign_addresses
                     .entry(vip)
                     .or_default()
-                    .record(&address, &interface, removed);
+                    .record_sighting(&address, &interface, removed);
             }
             Report::Rejected(part, None) => _ = self.rejected.remove(&part),
             // Don't log a refusal of the ring's or the spreading rules: the daemon has logged the
@@ -410,11 +414,11 @@ impl GuardSupervisor {
 
     /// Carries out a decision about the guard process: requests a heartbeat from it, kills it, or
     /// starts a new one. Returns true if a new guard has started.
-    pub(super) fn carry_out(&mut self, action: SupervisorAction, core: &mut Core) -> bool {
+    pub(super) fn carry_out_action(&mut self, action: SupervisorAction, core: &mut Core) -> bool {
         match action {
-            SupervisorAction::Ask => self.order(&Order::RequestHeartbeat),
-            SupervisorAction::KillHung => self.kill(Some(&GuardError::Hung)),
-            SupervisorAction::KillOutdated => self.kill(None),
+            SupervisorAction::Ask => self.queue_order(&Order::RequestHeartbeat),
+            SupervisorAction::KillHung => self.kill_guard(Some(&GuardError::Hung)),
+            SupervisorAction::KillOutdated => self.kill_guard(None),
             SupervisorAction::Start(inherited) => {
                 let Err(error) = self.start_guard(&inherited, core) else {
                     return true;
@@ -423,7 +427,7 @@ impl GuardSupervisor {
                     error: &format!("no new guard: {error}"),
                 }
                 .emit();
-                self.supervisor.lose(clock::now());
+                self.supervisor.record_guard_lost(clock::now());
             }
         }
         false
@@ -433,15 +437,18 @@ impl GuardSupervisor {
     /// its start, the guard will be replaced. `interfaces` has the network interface of each VIP on
     /// this node.
     pub(super) fn reload(&mut self, config: &Config, interfaces: Vec<String>, core: &Core) {
-        let locations = self.places();
-        let before = std::mem::replace(&mut self.vips, guard_vips(config, interfaces, &self.node));
+        let locations = self.vip_addresses_with_interfaces();
+        let before = std::mem::replace(
+            &mut self.vips,
+            vip_settings_for_guard(config, interfaces, &self.node),
+        );
         let subnets = before.iter().flat_map(|vip| &vip.subnets);
         let former =
             subnets.filter(|subnet| !self.vips.iter().any(|vip| vip.subnets.contains(subnet)));
         self.former_routes.extend(former.map(Route::to_subnet));
         let is_kept = |vip: &GuardVip| before.contains(vip);
         let mut is_same = before.len() == self.vips.len() && self.vips.iter().all(is_kept);
-        let routes = std::mem::replace(&mut self.routes, routes(config));
+        let routes = std::mem::replace(&mut self.routes, configured_vip_routes(config));
         is_same &= routes == self.routes;
         self.record_former_routes(&routes);
         is_same &=
@@ -449,7 +456,7 @@ impl GuardSupervisor {
         is_same &=
             std::mem::replace(&mut self.spread_ports, config.spread_ports()) == self.spread_ports;
         self.served_ports = config.served_ports();
-        self.order(&Order::SetServedPorts(self.served_ports.clone()));
+        self.queue_order(&Order::SetServedPorts(self.served_ports.clone()));
         self.foreign_addresses
             .retain(|id, _| self.vips.iter().any(|vip| vip.id == *id && is_kept(vip)));
         self.supervisor
@@ -461,7 +468,7 @@ impl GuardSupervisor {
     /// Returns the state about the guard process that the new daemon needs in an upgrade.
     pub(super) fn save(&self) -> SavedGuard {
         SavedGuard {
-            locations: self.places(),
+            locations: self.vip_addresses_with_interfaces(),
             routes: self.routes.clone(),
             fence_missing: self.fence_missing.clone(),
         }
@@ -474,7 +481,7 @@ impl GuardSupervisor {
         self.fence_missing = saved.fence_missing;
         self.record_former_routes(&saved.routes);
         self.record_former_addresses(&saved.locations);
-        self.supervisor.take_over(core, clock::now());
+        self.supervisor.take_over_after_upgrade(core, clock::now());
     }
 
     /// Adds copies of two sockets to the `sockets` for a new daemon, because they have to stay open
@@ -542,13 +549,13 @@ impl GuardSupervisor {
     fn record_former_addresses(&mut self, before: &BTreeSet<(IpAddr, String)>) {
         self.former_addresses.extend(
             before
-                .difference(&self.places())
+                .difference(&self.vip_addresses_with_interfaces())
                 .map(|(address, _)| address),
         );
     }
 
     /// All addresses of VIPs, each with its interface.
-    fn places(&self) -> BTreeSet<(IpAddr, String)> {
+    fn vip_addresses_with_interfaces(&self) -> BTreeSet<(IpAddr, String)> {
         let vips = self.vips.iter();
         vips.flat_map(|vip| {
             vip.addresses
@@ -564,14 +571,14 @@ impl GuardSupervisor {
     }
 
     /// Whether this node has a route to the VIP's subnet, as far as the guard has reported.
-    pub(super) fn knows_subnet(&self, vip: VipId) -> bool {
+    pub(super) fn has_route_to_subnet(&self, vip: VipId) -> bool {
         !self.unknown_subnets.contains(&vip)
     }
 
     /// The address and interface of a VIP that another program keeps adding to this machine, or
     /// that the guard could not remove.
     pub(super) fn foreign_address(&self, vip: VipId) -> Option<&str> {
-        self.foreign_addresses.get(&vip)?.problem()
+        self.foreign_addresses.get(&vip)?.location_if_problem()
     }
 
     /// Consumes the supervisor and returns the guard process, which keeps running. `None` if there
@@ -589,18 +596,18 @@ impl GuardSupervisor {
 }
 
 impl ForeignAddress {
-    fn record(&mut self, address: &str, interface: &str, removed: bool) {
+    fn record_sighting(&mut self, address: &str, interface: &str, removed: bool) {
         self.is_problem = self.found_at.replace(clock::now()).is_some() || !removed;
         self.location = format!("{address} on `{interface}`");
     }
 
-    fn problem(&self) -> Option<&str> {
+    fn location_if_problem(&self) -> Option<&str> {
         let is_recent = clock::now().since(self.found_at?) < FOREIGN_ADDRESS_VALID;
         (self.is_problem && is_recent).then_some(&self.location)
     }
 }
 
-fn routes(config: &Config) -> Vec<(VipId, Route)> {
+fn configured_vip_routes(config: &Config) -> Vec<(VipId, Route)> {
     config
         .vips
         .iter()
@@ -617,7 +624,11 @@ fn shared_ports(config: &Config) -> Vec<SharedPort> {
         .collect()
 }
 
-fn guard_vips(config: &Config, interfaces: Vec<String>, node: &Identity) -> Vec<GuardVip> {
+fn vip_settings_for_guard(
+    config: &Config,
+    interfaces: Vec<String>,
+    node: &Identity,
+) -> Vec<GuardVip> {
     let vips = config
         .vips
         .iter()
@@ -649,7 +660,7 @@ mod tests {
     use crate::setup::example;
     use chinthe_core::guard::{InheritedHold, ProbeTarget};
     use chinthe_core::timing::HOLD_WITHOUT_GUARD;
-    use chinthe_core::{Cause, Output, VipState, ideal_answer};
+    use chinthe_core::{Cause, Output, VipState, ideal_guard_reply};
 
     const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -669,7 +680,7 @@ mod tests {
         core: &mut Core,
         now: Time,
     ) -> BTreeMap<VipId, InheritedHold> {
-        supervisor.lose(now);
+        supervisor.record_guard_lost(now);
         let at = supervisor.next_deadline().expect("a guard is missing");
         let Some(SupervisorAction::Start(holds)) = supervisor.next_action(core, at, at) else {
             panic!("no start")
@@ -683,13 +694,13 @@ mod tests {
     #[test]
     fn a_foreign_address_is_a_problem_only_if_it_comes_back_or_stays() {
         let mut foreign = ForeignAddress::default();
-        foreign.record("10.0.0.1/24", "eth1", true);
-        assert_eq!(foreign.problem(), None);
-        foreign.record("10.0.0.1/24", "eth1", true);
-        assert_eq!(foreign.problem(), Some("10.0.0.1/24 on `eth1`"));
+        foreign.record_sighting("10.0.0.1/24", "eth1", true);
+        assert_eq!(foreign.location_if_problem(), None);
+        foreign.record_sighting("10.0.0.1/24", "eth1", true);
+        assert_eq!(foreign.location_if_problem(), Some("10.0.0.1/24 on `eth1`"));
         foreign = ForeignAddress::default();
-        foreign.record("10.0.0.1/24", "eth1", false);
-        assert!(foreign.problem().is_some());
+        foreign.record_sighting("10.0.0.1/24", "eth1", false);
+        assert!(foreign.location_if_problem().is_some());
     }
 
     #[test]
@@ -723,15 +734,15 @@ mod tests {
     #[test]
     fn a_lost_guard_is_replaced_at_once_unless_it_has_just_started() {
         let (mut supervisor, mut core, now) = supervisor();
-        supervisor.lose(now);
+        supervisor.record_guard_lost(now);
         assert_eq!(supervisor.next_deadline(), Some(now));
         replace(&mut supervisor, &mut core, now);
-        supervisor.lose(now + RESTART_INTERVAL / 2);
+        supervisor.record_guard_lost(now + RESTART_INTERVAL / 2);
         assert_eq!(
             supervisor.next_deadline(),
             Some(now + RESTART_INTERVAL * 3 / 2)
         );
-        supervisor.lose(now + RESTART_INTERVAL);
+        supervisor.record_guard_lost(now + RESTART_INTERVAL);
         assert_eq!(supervisor.next_deadline(), Some(now + RESTART_INTERVAL));
     }
 
@@ -739,7 +750,7 @@ mod tests {
     fn a_vip_that_has_to_be_released_does_not_wait_for_the_next_guard() {
         let (mut supervisor, mut core, now) = supervisor();
         replace(&mut supervisor, &mut core, now);
-        supervisor.lose(now);
+        supervisor.record_guard_lost(now);
         supervisor.record_order(&VipOrder::Release { drain: false }, now);
         assert_eq!(supervisor.next_deadline(), Some(now));
     }
@@ -758,7 +769,7 @@ mod tests {
             hold.fence_closes_at < until,
             "the time for the start does not open the fence"
         );
-        assert_eq!(core.vips()[0].hold_until(), Some(hold.until));
+        assert_eq!(core.vips()[0].hold_expires_at(), Some(hold.until));
         assert!(
             replace(&mut supervisor, &mut core, now).is_empty(),
             "the hold has expired"
@@ -782,7 +793,7 @@ mod tests {
             supervisor.handle_report(&Report::Started, &core),
             [Input::GuardRuns(true)]
         );
-        assert!(supervisor.is_present(vip));
+        assert!(supervisor.has_addresses_of(vip));
         replace(&mut supervisor, &mut core, now);
         let lost = Input::HoldLost {
             vip,
@@ -792,7 +803,7 @@ mod tests {
             supervisor.handle_report(&Report::Started, &core),
             [lost, Input::GuardRuns(true)]
         );
-        assert!(!supervisor.is_present(vip));
+        assert!(!supervisor.has_addresses_of(vip));
     }
 
     #[test]
@@ -811,13 +822,13 @@ mod tests {
             ),
             []
         );
-        assert!(!supervisor.is_present(vip));
+        assert!(!supervisor.has_addresses_of(vip));
         let input = Input::Held { vip, until };
         assert_eq!(
             report(&mut supervisor, &core, VipReport::Held { until, term }),
             [input]
         );
-        assert!(supervisor.is_present(vip));
+        assert!(supervisor.has_addresses_of(vip));
     }
 
     #[test]
@@ -836,7 +847,7 @@ mod tests {
             match core.poll_output() {
                 Some(Output::Order(_, VipOrder::Hold { term, .. })) if term > 1 => break,
                 Some(probe @ Output::Order(_, VipOrder::Probe(..))) => {
-                    core.record(ideal_answer(&probe).unwrap(), now);
+                    core.record(ideal_guard_reply(&probe).unwrap(), now);
                 }
                 Some(_) => {}
                 None => {

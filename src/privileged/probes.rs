@@ -9,11 +9,11 @@ use std::time::Duration;
 use rustix::net::netlink::{GENERIC, NETFILTER};
 
 pub use crate::guard::connections::sockets::{
-    TcpListenerState, addresses_with_connections, last_served, tcp_listeners,
+    TcpListenerState, addresses_with_connections, tcp_listeners, time_since_last_client_data,
 };
 use crate::guard::firewall::ring;
-pub use crate::netlink::forward_rules::published_ports;
-use crate::netlink::nf_tables::{Batch, EGRESS, Family, Operation, TableName, devices};
+pub use crate::netlink::forward_rules::ports_with_foreign_dnat;
+use crate::netlink::nf_tables::{Batch, EGRESS, Family, Operation, TableName, hook_device_list};
 use crate::netlink::uapi::NFTA_HOOK_DEVS;
 use crate::netlink::{
     Attributes, NLM_F_ACK, NLM_F_DUMP, attributes, ip_address, message, octets, open_socket,
@@ -23,11 +23,11 @@ use crate::netlink::{
 /// Whether the kernel has the nftables egress hook. The fence, the packet filter that silences the
 /// VIPs of a hung node, needs it.
 pub fn has_egress_hook() -> io::Result<bool> {
-    accepts(|name| {
-        let mut table = Batch::rewrite(Family::Netdev, name, "");
+    kernel_accepts_nftables_table(|name| {
+        let mut table = Batch::rewrite_of_rules(Family::Netdev, name, "");
         let hook = table
             .hook(EGRESS, 0)
-            .nested(NFTA_HOOK_DEVS, &devices([&"lo".to_owned()]));
+            .nested(NFTA_HOOK_DEVS, &hook_device_list([&"lo".to_owned()]));
         table.add_base_chain("egress", "filter", &hook, "");
         table
     })
@@ -35,22 +35,25 @@ pub fn has_egress_hook() -> io::Result<bool> {
 
 /// Whether the kernel has all nftables expressions for the rules of the ring, which pass the
 /// packets of unknown connections to the next node.
-pub fn has_ring_expressions() -> io::Result<bool> {
-    accepts(ring::example_table)
+pub fn supports_ring_nftables_rules() -> io::Result<bool> {
+    kernel_accepts_nftables_table(ring::example_ring_table)
 }
 
 /// Whether the kernel supports nftables tables with the flag `owner`. The spare tables use it to
 /// survive `nft flush ruleset`.
-pub fn has_table_owners() -> io::Result<bool> {
-    accepts(|name| Batch::rewrite(Family::Inet, &name.spare(), ""))
+pub fn supports_nftables_table_owners() -> io::Result<bool> {
+    kernel_accepts_nftables_table(|name| {
+        Batch::rewrite_of_rules(Family::Inet, &name.spare_table_name(), "")
+    })
 }
 
-fn accepts(table: fn(&TableName) -> Batch) -> io::Result<bool> {
-    match try_table(table) {
+fn kernel_accepts_nftables_table(table: fn(&TableName) -> Batch) -> io::Result<bool> {
+    match dry_run_nftables_table(table) {
         // `EPERM` is ambiguous: in a user namespace, some kernels also return it for a rule that
         // rewrites a packet. So try an empty table, which fails only if the capability is missing.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            try_table(|name| Batch::rewrite(Family::Ipv4, name, "")).map(|()| false)
+            dry_run_nftables_table(|name| Batch::rewrite_of_rules(Family::Ipv4, name, ""))
+                .map(|()| false)
         }
         result => Ok(result.is_ok()),
     }
@@ -58,17 +61,19 @@ fn accepts(table: fn(&TableName) -> Batch) -> io::Result<bool> {
 
 /// Tests whether the kernel accepts an nftables table: adds the table, and removes it in the same
 /// transaction.
-fn try_table(table: fn(&TableName) -> Batch) -> io::Result<()> {
+fn dry_run_nftables_table(table: fn(&TableName) -> Batch) -> io::Result<()> {
     let mut batch = table(&TableName::new("chinthe_dry_run"));
     batch.add(Operation::RemoveTable, &Attributes::new());
     request(&open_socket(Some(NETFILTER), 0)?, &batch.encode())?
-        .accepted()
+        .into_result()
         .map(drop)
 }
 
 /// The MAC address that the kernel has for an IPv4 or IPv6 neighbour, and how long ago that machine
 /// last answered (`rtnetlink(7)`). A failed entry has none. This needs no privileges.
-pub fn neighbour(ip: std::net::IpAddr) -> Option<(chinthe_core::Mac, std::time::Duration)> {
+pub fn look_up_neighbour_entry(
+    ip: std::net::IpAddr,
+) -> Option<(chinthe_core::Mac, std::time::Duration)> {
     /// The length of `struct ndmsg`.
     const HEADER: usize = 12;
     const CLOCK_TICK: std::time::Duration = std::time::Duration::from_millis(10);
@@ -77,11 +82,11 @@ pub fn neighbour(ip: std::net::IpAddr) -> Option<(chinthe_core::Mac, std::time::
         NLM_F_DUMP,
         0,
         [0; 4],
-        &Attributes::after(&[0; HEADER - 4]),
+        &Attributes::starting_with_struct(&[0; HEADER - 4]),
     );
     let entries = request(&open_socket(None, 0).ok()?, &dump)
         .ok()?
-        .accepted()
+        .into_result()
         .ok()?;
     entries.iter().find_map(|entry| {
         let field = |kind| attributes(entry.get(HEADER..)?, kind).next();
@@ -110,7 +115,7 @@ pub fn addresses_with_closed_connections(period: Duration) -> io::Result<BTreeSe
             &kernel,
             &message(family, flags, 0, [command, 1, 0, 0], content),
         )?
-        .accepted()
+        .into_result()
     };
     let name = Attributes::new().name(libc::CTRL_ATTR_FAMILY_NAME as u16, "tcp_metrics");
     let get_family = libc::CTRL_CMD_GETFAMILY as u8;

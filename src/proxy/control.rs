@@ -273,8 +273,8 @@ impl Proxy {
             counters.add_to(&mut sum, table.ids(), has_backends);
         }
         if has_backends {
-            let unanswered = table.streaks();
-            sum.streaks = unanswered
+            let unanswered = table.unanswered_streaks();
+            sum.unanswered_streaks = unanswered
                 .filter_map(|(endpoint, streak)| Some((endpoint, streak.get()?)))
                 .collect();
             sum.full_endpoints = table.pools.full_endpoints().collect();

@@ -79,7 +79,7 @@ pub use chinthe_core::{Pool, PoolTarget, Pools};
 pub use context::AcceptedClient;
 pub use control::{ConnectWatch, ConnectionCount, Listeners, Proxy};
 pub use counters::by_variant::Counts;
-pub use counters::streak::Streak;
+pub use counters::streak::UnansweredStreak;
 pub use counters::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectionLimit,
     Counters, FIRST_BYTE_BOUNDS, Forwarded, Histogram, ServiceCounters, ServiceLoad, Traffic,

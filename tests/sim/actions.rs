@@ -153,11 +153,11 @@ impl World {
             broadcast_sequence: None,
             ..advertisement.clone()
         };
-        let may_beacon = daemon.core.take_beacon(local);
+        let may_beacon = daemon.core.confirm_beacon(local);
         if may_beacon {
             self.machines[index]
                 .kernel
-                .record_beacon(local + self.timing.fence());
+                .record_beacon(local + self.timing.fence_open_time());
         }
         for advertisement in may_beacon
             .then_some(beacon)

@@ -111,9 +111,9 @@ pub(crate) fn check_announced_takeovers(world: &World, vip: usize) -> Result<(),
             let reason = machine.daemon.as_ref().and_then(|daemon| {
                 daemon
                     .core
-                    .reason(vip_id(vip), member(candidate), world.local(index))
+                    .placement_reason(vip_id(vip), member(candidate), world.local(index))
             });
-            if let Some((reason, _)) = reason.filter(|(reason, _)| reason.is_brief()) {
+            if let Some((reason, _)) = reason.filter(|(reason, _)| reason.is_transient()) {
                 return Err(format!(
                     "n{} announces a takeover by n{}: {reason:?}",
                     index + 1,
@@ -300,7 +300,7 @@ fn check_views(world: &World) -> Result<(), String> {
             for (service, other_service) in here.core.services().iter().zip(there.core.services()) {
                 let backends = service.backends().iter().zip(other_service.backends());
                 for (backend, (known, own)) in backends.enumerate() {
-                    if known.views().get(member(other_index)) != own.verdict() {
+                    if known.member_verdicts().get(member(other_index)) != own.verdict() {
                         let index = index + 1;
                         let other = other_index + 1;
                         return Err(format!(
@@ -332,7 +332,7 @@ fn overrides(world: &World, index: usize) -> Option<&Overrides> {
 /// Whether an operator has pinned a VIP to a machine.
 fn is_pinned(world: &World, vip: usize, index: usize) -> bool {
     let pin = overrides(world, index)
-        .and_then(|overrides| overrides.pin(&vip_name(vip), world.local(index)));
+        .and_then(|overrides| overrides.pinned_holder(&vip_name(vip), world.local(index)));
     pin == Some(member(index))
 }
 
@@ -366,7 +366,11 @@ fn reached_backends(world: &World, index: usize) -> usize {
     let machine = &world.machines[index];
     let is_ready = |backend: usize| {
         overrides(world, index).is_none_or(|overrides| {
-            let (state, _) = overrides.backend(SERVICE, &backend_name(backend), world.local(index));
+            let (state, _) = overrides.backend_state_and_weight(
+                SERVICE,
+                &backend_name(backend),
+                world.local(index),
+            );
             state == AdminState::Ready
         })
     };
@@ -390,7 +394,8 @@ fn own_priority(world: &World, vip: usize, index: usize) -> Option<u8> {
     }
     let daemon = machine.daemon.as_ref()?;
     let local = world.local(index);
-    let is_drained = daemon.core.overrides().node(&node_name(index), local) != AdminState::Ready;
+    let is_drained =
+        daemon.core.overrides().node_state(&node_name(index), local) != AdminState::Ready;
     if is_drained || daemon.core.vips()[vip].is_held_down(local) {
         return None;
     }

@@ -205,7 +205,7 @@ impl World {
         let daemon = self.daemon_mut(index);
         if std::mem::take(&mut daemon.guard_lost) {
             daemon.guard = None;
-            daemon.supervisor.lose(local);
+            daemon.supervisor.record_guard_lost(local);
         }
     }
 
@@ -346,7 +346,8 @@ impl World {
                     .record_proof(from, sender, datagram.counter)
                 {
                     let local = self.local(index);
-                    let advertisement = self.daemon_mut(index).core.introduce(local);
+                    let advertisement =
+                        self.daemon_mut(index).core.build_extra_advertisement(local);
                     self.carry_out(index, Output::Advertise(advertisement));
                 }
             }
@@ -406,7 +407,7 @@ impl World {
         let local = self.local(index);
         let machine = &self.machines[index];
         let is_at_rest = |old: &Daemon| {
-            old.core.can_save(local) && old.supervisor.is_at_rest() && !old.is_stopping
+            old.core.can_save(local) && old.supervisor.is_guard_up_to_date() && !old.is_stopping
         };
         if !machine.daemon_runs() || !machine.daemon.as_ref().is_some_and(is_at_rest) {
             return;
@@ -452,7 +453,7 @@ impl World {
         );
         core.restore(&state, members.chain(overrides).collect(), local);
         daemon.supervisor = Supervisor::new(&core);
-        daemon.supervisor.take_over(&core, local);
+        daemon.supervisor.take_over_after_upgrade(&core, local);
         daemon.core = core;
         daemon.round = Round::default();
         daemon.guard = None;

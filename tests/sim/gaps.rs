@@ -53,10 +53,10 @@ impl Row {
         let has_probes = common.probe_method == ProbeMethod::Arp;
         let mut silence = common.dead_interval.unwrap_or(timing.interval * 3 / 2) + probes;
         if !has_probes {
-            silence += timing.stale_time();
+            silence += timing.max_stale_address_time();
         }
         let votes = if common.majority {
-            timing.grant() + VOTE
+            timing.vote_validity() + VOTE
         } else {
             Duration::ZERO
         };
@@ -65,8 +65,8 @@ impl Row {
             Self::PowerOff | Self::Mute | Self::Deaf => silence.max(votes),
             Self::Hang if common.fenced => silence
                 .max(votes)
-                .max(timing.fence() + AFTER_REPLY + probes),
-            Self::Hang => silence.max(votes).max(timing.stale_time()),
+                .max(timing.fence_open_time() + AFTER_REPLY + probes),
+            Self::Hang => silence.max(votes).max(timing.max_stale_address_time()),
             Self::LastingCuts => silence + votes * 2 + claim_time(common.vips),
         }
     }
@@ -117,7 +117,7 @@ pub(crate) fn check_gap(world: &mut World, random: &mut Random) -> Result<(), St
                 cut: true,
             });
         }
-        wait = random.up_to(world.timing.grant() * 2);
+        wait = random.up_to(world.timing.vote_validity() * 2);
     }
     world.run_to(world.now + wait);
     let holder = (0..machines).find(|index| world.machines[*index].answers(0));

@@ -77,7 +77,7 @@ impl PublishedState {
         let verdicts = service.map(|s| {
             s.backends()
                 .iter()
-                .map(|b| b.views().get(member(index)))
+                .map(|b| b.member_verdicts().get(member(index)))
                 .collect()
         });
         let overrides = daemon.core.overrides().iter();
@@ -567,7 +567,10 @@ mod tests {
         assert_eq!(converged(&world), Ok(vec![Some(1)]));
         world.inject_for(&Fault::Start(2), Duration::from_secs(4));
         let daemon = world.machines[2].daemon.as_ref().expect("it runs");
-        let state = daemon.core.overrides().node(&node_name(2), world.local(2));
+        let state = daemon
+            .core
+            .overrides()
+            .node_state(&node_name(2), world.local(2));
         assert_eq!(state, AdminState::Drain);
     }
 

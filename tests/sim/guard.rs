@@ -136,7 +136,7 @@ impl GuardProcess {
         self.guard
             .vips()
             .get(vip)
-            .map(GuardedVip::ring)
+            .map(GuardedVip::ring_position)
             .unwrap_or_default()
     }
 
@@ -203,7 +203,7 @@ impl GuardProcess {
         self.guard
             .vips()
             .iter()
-            .map(|vip| (vip.needs_hiding(), vip.needs_ring_rules()))
+            .map(|vip| (vip.needs_hiding_from_arp(), vip.needs_ring_rules()))
     }
 
     /// Where the addresses of VIPs belong.
@@ -585,7 +585,7 @@ impl World {
             }
             GuardAction::CountConnections(vip, reset) => {
                 let guarded = &process.guard.vips()[vip];
-                let reset = guarded.applicable(reset);
+                let reset = guarded.applicable_resets(reset);
                 for address in &process.addresses[vip] {
                     kernel.reset(*address, reset);
                 }

@@ -185,7 +185,7 @@ impl World {
         let daemon = machine.daemon.as_ref().filter(|_| machine.daemon_runs());
         let lists = daemon.and_then(|daemon| {
             let quorum = daemon.core.quorum()?;
-            Some(quorum.known_lists(daemon.core.members(), self.local(index)))
+            Some(quorum.known_voter_lists(daemon.core.members(), self.local(index)))
         });
         if lists.is_some_and(|lists| lists.check_change(voters).is_ok()) {
             self.machines[index].voters = Some(voters.clone());
@@ -347,7 +347,10 @@ impl World {
         };
         let entry = Override {
             value: *value,
-            stamp: daemon.core.overrides().stamp(wall_clock, member(*machine)),
+            stamp: daemon
+                .core
+                .overrides()
+                .next_stamp(wall_clock, member(*machine)),
             expires_unix_ms: lasting.map(|lasting| wall_clock + lasting.as_millis() as u64),
             expires_at: lasting.map(|lasting| local + lasting),
         };

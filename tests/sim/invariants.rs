@@ -98,7 +98,7 @@ impl Invariants {
         if daemon
             .core
             .overrides()
-            .node(&node_name(index), world.local(index))
+            .node_state(&node_name(index), world.local(index))
             != AdminState::Ready
         {
             self.report(
@@ -156,8 +156,9 @@ impl Invariants {
     pub(crate) fn check_writer(&mut self, now: Time, index: usize, core: &Core) {
         for (id, pool) in core.pools() {
             let backends = core.service(id).expect("it has a pool").backends();
-            let is_offered =
-                |backend: &Backend| backend.admin() == AdminState::Ready && backend.weight() > 0;
+            let is_offered = |backend: &Backend| {
+                backend.admin_state() == AdminState::Ready && backend.weight() > 0
+            };
             let first = backends
                 .iter()
                 .position(|backend| is_offered(backend) && backend.verdict() != Verdict::Down);
@@ -165,8 +166,8 @@ impl Invariants {
             for (position, backend) in backends.iter().enumerate() {
                 let mut targets = pool.targets.iter().chain(&pool.fallback);
                 let gets_clients = targets.any(|target| target.backend == backend.id());
-                let is_closed = pool.closes(
-                    pool.state_of(EndpointId::new(backend_address(position), backend.id())),
+                let is_closed = pool.closes_connections_in(
+                    pool.endpoint_state(EndpointId::new(backend_address(position), backend.id())),
                 );
                 let must_close =
                     backend.verdict() == Verdict::Down || has_writer && Some(position) > first;
@@ -362,9 +363,9 @@ impl Invariants {
             .max(machine.hindered_until(world.now))
             .max(machine.back_since);
         let limit = if has_fence(world) {
-            world.timing.fence()
+            world.timing.fence_open_time()
         } else {
-            world.timing.stale_time()
+            world.timing.max_stale_address_time()
         };
         if world.now > since + limit * 11 / 10 {
             self.report(
@@ -396,7 +397,7 @@ impl Invariants {
             let guard = if machine.is_whole(world.now) {
                 Duration::ZERO
             } else {
-                WITHOUT_GUARD.max(world.timing.hold())
+                WITHOUT_GUARD.max(world.timing.vip_hold_time())
             };
             // When grants are about to expire, no beacon is sent, so the fence closes before the
             // hold ends.
@@ -424,7 +425,7 @@ fn has_fence(world: &World) -> bool {
 /// silence before the claim counts, too.
 fn time_to_effect(world: &World) -> Duration {
     let silence = if world.common.probe_method == ProbeMethod::Timeout {
-        world.timing.stale_time()
+        world.timing.max_stale_address_time()
     } else {
         Duration::ZERO
     };

@@ -66,7 +66,7 @@ impl Kernel {
     pub(crate) fn new(vips: usize, timing: Timing) -> Self {
         Self {
             vips: vec![Vip::default(); vips],
-            lease: (timing.lease(), timing.longest_lease()),
+            lease: (timing.address_lifetime(), timing.max_address_lifetime()),
             ..Self::default()
         }
     }

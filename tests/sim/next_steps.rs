@@ -50,8 +50,8 @@ fn settle(world: &mut World) {
 fn would_serve(world: &World, asked: usize, without: &[usize]) -> bool {
     let without: Vec<_> = without.iter().copied().map(member).collect();
     core(world, asked).is_some_and(|core| {
-        core.order(world.local(asked))
-            .would_serve(vip_id(0), &without)
+        core.node_order(world.local(asked))
+            .check_served_without(vip_id(0), &without)
             .is_ok()
     })
 }

@@ -344,7 +344,7 @@ fn an_old_order_to_open_the_fence_does_not_shorten_the_time_that_later_beacons_h
         daemon: false,
         guard: true,
     });
-    let until = world.local(0) + world.timing.hold();
+    let until = world.local(0) + world.timing.vip_hold_time();
     let term = world.machines[0]
         .daemon
         .as_ref()
@@ -401,7 +401,10 @@ fn a_holder_does_not_count_the_time_of_a_stall_as_time_without_neighbours() {
     });
     let has_neighbour = |world: &mut World| {
         let local = world.local(0);
-        let advertised = world.daemon_mut(0).core.advertised(vip_id(0), local);
+        let advertised = world
+            .daemon_mut(0)
+            .core
+            .own_vip_advertisement(vip_id(0), local);
         advertised.is_some_and(|vip| vip.neighbour.is_some())
     };
     while has_neighbour(&mut world) {

@@ -128,7 +128,7 @@ impl Cluster {
             .expect("the holder runs");
         forwarder
             .replica
-            .handle_entry(&Entry { connection, state }, now);
+            .handle_conntrack_event(&Entry { connection, state }, now);
     }
 
     fn step(&mut self) {
@@ -190,8 +190,12 @@ impl Cluster {
             }
         });
         replica.set_peers(&daemon.core.replication_peers(local), || stream);
-        replica.set_held(
-            &BTreeSet::from_iter(daemon.core.vips()[0].hold_until().map(|_| FRONTEND.ip())),
+        replica.set_held_vips(
+            &BTreeSet::from_iter(
+                daemon.core.vips()[0]
+                    .hold_expires_at()
+                    .map(|_| FRONTEND.ip()),
+            ),
             now,
         );
         for (from, _, message) in arrived
@@ -217,7 +221,7 @@ impl Cluster {
                 self.messages.push((node, to, message));
             }
         }
-        let transfers = Some(replica.bulk_syncs(now));
+        let transfers = Some(replica.bulk_sync_state(now));
         if *reported != transfers {
             reported.clone_from(&transfers);
             self.world

@@ -146,11 +146,11 @@ impl Scenario {
         let common = &self.common;
         let mut time = common.preempt_delay + common.dead_interval.unwrap_or_default();
         if common.majority {
-            time += common.timing().grant() * 6;
+            time += common.timing().vote_validity() * 6;
         }
         if common.probe_method == ProbeMethod::Timeout {
             // Two nodes whose claims cross may both have to start again.
-            time += common.timing().stale_time() * 2;
+            time += common.timing().max_stale_address_time() * 2;
         }
         if common.gossip.is_some() {
             time += SYNC_TIME;
@@ -324,7 +324,7 @@ fn wait_for_convergence(
 ) -> Result<Vec<Option<usize>>, String> {
     let Scenario { common, faults, .. } = scenario;
     let checks = common.check_interval.unwrap_or_default() * (common.rise.max(common.fall) + 1);
-    let limit = world.timing.longest_lease() + SETTLE_TIME + common.interval * 10 + checks;
+    let limit = world.timing.max_address_lifetime() + SETTLE_TIME + common.interval * 10 + checks;
     let is_any_held_down =
         |world: &World| (0..world.machines.len()).any(|machine| world.is_held_down(machine));
     let was_any_held_down = is_any_held_down(world);

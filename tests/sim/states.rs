@@ -75,11 +75,11 @@ impl World {
         let has_moved = !is_active && daemon.core.holder(id, self.local(index)).is_some();
         if guarded.has_hold() != is_active {
             Some(Difference::Hold)
-        } else if guarded.is_hidden != vip.is_hidden()
-            || vip.is_hidden() && !kernel.has(address, Entry::LoopbackAddress)
+        } else if guarded.is_hidden != vip.has_hidden_addresses()
+            || vip.has_hidden_addresses() && !kernel.has(address, Entry::LoopbackAddress)
         {
             Some(Difference::Hidden)
-        } else if guarded.ring() != vip.ring() {
+        } else if guarded.ring_position() != vip.ring() {
             Some(Difference::Ring)
         } else if (is_settled || has_share) && kernel.has_stranded_clients(address) {
             Some(Difference::StrandedClients)

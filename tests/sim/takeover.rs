@@ -406,7 +406,7 @@ fn nodes_whose_kernels_are_too_slow_to_add_the_address_leave_the_vip_to_another_
                 longest = longest.max(present_outage(&world));
             }
             let for_grants = if majority {
-                world.timing.grant()
+                world.timing.vote_validity()
             } else {
                 Duration::ZERO
             };

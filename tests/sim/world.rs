@@ -495,7 +495,7 @@ impl World {
         // A witness does not need the VIPs' interfaces.
         let is_witness = self.common.witness == Some(index);
         let core = &self.daemon_mut(index).core;
-        let vips = core.guard_vips(
+        let vips = core.vips_for_new_guard(
             core.vips()
                 .iter()
                 .filter(|_| !is_witness)

@@ -140,7 +140,7 @@ impl LocalDaemon {
 
     fn runs(&self, config: &Config) -> bool {
         self.find()
-            .is_some_and(|(_, baseline)| baseline.runs(config))
+            .is_some_and(|(_, baseline)| baseline.is_running_config(config))
     }
 
     fn accepts_connections(&self) -> bool {
@@ -181,7 +181,7 @@ impl Agent {
     fn describe(&self) -> Result<Description, ErrorReport> {
         let installed = self.installed.as_ref();
         let daemon = self.daemon.find().map(|(_, baseline)| Daemon {
-            runs_its_file: installed.is_some_and(|installed| baseline.runs(installed)),
+            runs_its_file: installed.is_some_and(|installed| baseline.is_running_config(installed)),
             node: baseline.node,
             digest: baseline.digest,
             expected: baseline.expected,
@@ -213,7 +213,7 @@ impl Agent {
         // A node that was never heard is known only by its entry in `seeds`.
         let is_name = baseline.is_some() || config.cluster.nodes.contains_key(name);
         let identity = config::identify(&config, is_name.then_some(name), &ThisHost)?;
-        trial::check_host(&mut config, &identity, baseline.as_ref())?;
+        trial::validate_config_on_host(&mut config, &identity, baseline.as_ref())?;
         let mut tried = Tried {
             changes: None,
             findings: Vec::new(),
@@ -233,7 +233,8 @@ impl Agent {
                 config: &config,
                 running: previous.as_ref(),
             };
-            tried.forecast = doctor::as_daemon(&self.path, &config, || trial.forecast(&baseline))?;
+            tried.forecast =
+                doctor::as_daemon(&self.path, &config, || trial.run_and_forecast(&baseline))?;
             let (_, status) = admin::fetch_status(server)?;
             let additions = doctor::examine_additions(&self.path, config.clone(), &status)?;
             tried

@@ -12,7 +12,7 @@ use crate::cli::arguments::RolloutArguments;
 use crate::cli::output::print_error;
 use crate::cli::reload::warning_text;
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
-use chinthe_node::trial::{Tolerance, judge};
+use chinthe_node::trial::{Tolerance, judge_forecasts};
 use chinthe_report::admin::{ReloadResult, Reloaded};
 
 /// A valid file, and the nodes that are to get it.
@@ -115,7 +115,8 @@ impl<'a> Change<'a> {
         let forecasts: Vec<_> = names()
             .zip(results.iter().map(|tried| &tried.forecast))
             .collect();
-        let mut warnings = judge(&forecasts, Tolerance::of_command(self.options.force))?;
+        let mut warnings =
+            judge_forecasts(&forecasts, Tolerance::from_force_flag(self.options.force))?;
         warnings.extend(self.judge_new_name(&results)?);
         if results.iter().any(|tried| !tried.findings.is_empty()) {
             warnings.push(Failure::new(

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use chinthe_core::paths::addresses_at;
+use chinthe_core::paths::listening_addresses_at;
 use chinthe_core::{CheckId, Contribution, ServiceId, Tracked, Weight};
 
 use super::admin::Admin;
@@ -95,7 +95,9 @@ impl Config {
             return false;
         };
         let has_service = self.services.iter().any(|service| {
-            let mut addresses = vip.ips().flat_map(|ip| addresses_at(ip, &service.listen));
+            let mut addresses = vip
+                .ips()
+                .flat_map(|ip| listening_addresses_at(ip, &service.listen));
             addresses.any(|address| address.port() == port)
         });
         has_service || vip.local_ports.contains(&port)
@@ -118,7 +120,7 @@ impl Config {
                     weight: track.weight,
                     reverse: track.reverse,
                 };
-                weight.multiplied_by(number) != Contribution::Ineligible
+                weight.contribution_for_file_number(number) != Contribution::Ineligible
             })
     }
 

@@ -239,7 +239,7 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
                 findings.problem(&service.span_of(key), message, REMOVE_ONE);
             }
         }
-        if !service.get(key::SERVICE_BALANCE).follows_cycle() {
+        if !service.get(key::SERVICE_BALANCE).is_round_robin_cycle() {
             let message = "`forward = \"kernel\"` needs `balance = \"roundrobin\"`: the kernel knows no other";
             findings.problem(&service.span_of(key::SERVICE_BALANCE), message, REMOVE_ONE);
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use chinthe_core::{Placement, Tracked, suspect_after};
+use chinthe_core::{Placement, Tracked, silence_until_suspect};
 use chinthe_wire::{check_id, service_id, vip_id};
 
 use super::lookups::{enabled_services, positioned_addresses};
@@ -81,7 +81,7 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
 fn dead_interval(section: &Section, findings: &mut Findings<'_>) -> Option<Duration> {
     let dead_interval = section.get_at(key::VIP_DEAD_INTERVAL)?;
     let interval = section.get(key::VIP_ADVERTISEMENT_INTERVAL);
-    if dead_interval.value < suspect_after(interval) {
+    if dead_interval.value < silence_until_suspect(interval) {
         let message = format!(
             "`dead_interval` is shorter than 1.5 times `advertisement_interval`, which is {}",
             duration_text(interval)

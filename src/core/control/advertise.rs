@@ -63,9 +63,9 @@ pub(super) struct Advertiser {
 /// Whether this node may send a beacon: a multicast advertisement that keeps its fence (the packet
 /// filter that silences a hung node's VIPs) open. It may if it holds a VIP, and if the majority's
 /// votes, where needed, outlast the time for which the beacon opens the fence.
-pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
+pub(super) fn may_send_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
     let mut held = vips.iter().filter(|vip| vip.is_holding()).peekable();
-    let fence_closes_at = now + node.timing.fence();
+    let fence_closes_at = now + node.timing.fence_open_time();
     let is_granted = |vip: &VipInstance| {
         node.quorum
             .as_ref()
@@ -81,7 +81,7 @@ pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> b
 /// Such a beacon must not unblock any address, so it is sent only after this node's fence has
 /// closed. With a majority none is sent: that holder loses its votes before it resets anything, and
 /// the end of its fence must depend on its grants alone.
-fn may_beacon_for_ring(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
+fn may_send_beacon_as_non_holder(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
     node.quorum.is_none()
         && now >= node.fence_closes_at
         && vips.iter().any(VipInstance::is_in_ring)
@@ -106,26 +106,31 @@ impl Advertiser {
 
     /// Records that a holder's advertisement has just arrived. If this backup's next advertisement
     /// is nearly due, it becomes due now, so that the nodes handle both in one wake-up.
-    pub(super) fn join_holder(&mut self, node: &NodeState, vips: &[VipInstance], now: Time) {
+    pub(super) fn align_with_holder(&mut self, node: &NodeState, vips: &[VipInstance], now: Time) {
         self.holder_seen_at = Some(now);
         let nearly_due = now + node.timing.interval * (WAIT_FOR_HOLDER + EARLY_WITH_HOLDER) / 10;
-        if self.joins_holder(node, vips, now) && self.advertise_at <= nearly_due {
+        if self.advertises_right_after_holder(node, vips, now) && self.advertise_at <= nearly_due {
             self.advertise_at = self.advertise_at.min(now);
         }
     }
 
     /// Whether this backup sends its advertisements right after the holder's. It doesn't in a large
     /// cluster, where too many nodes would send at once.
-    fn joins_holder(&self, node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
+    fn advertises_right_after_holder(
+        &self,
+        node: &NodeState,
+        vips: &[VipInstance],
+        now: Time,
+    ) -> bool {
         self.holder_seen_at
             .is_some_and(|at| now.since(at) < node.timing.interval * 3 / 2)
             && self.interval == node.timing.interval
-            && vips.iter().all(VipInstance::is_passive)
+            && vips.iter().all(VipInstance::may_advertise_less_often)
     }
 
     /// Sends an advertisement, and orders the guard to renew the holds (leases) of this node's
     /// VIPs, each if it is due.
-    pub(super) fn update(
+    pub(super) fn advertise_and_renew_if_due(
         &mut self,
         node: &mut NodeState,
         vips: &[VipInstance],
@@ -135,7 +140,7 @@ impl Advertiser {
     ) {
         let is_due = std::mem::take(&mut effects.advertise_now)
             || now >= self.advertise_at
-            || (self.is_beacon_due && may_beacon(node, vips, now));
+            || (self.is_beacon_due && may_send_beacon(node, vips, now));
         // Holds are also renewed with every advertisement. Its beacon opens the fence, and a hold
         // should end just before that fence closes.
         if is_due || now >= self.renew_holds_at {
@@ -145,15 +150,15 @@ impl Advertiser {
         if !is_due {
             return;
         }
-        self.is_beacon_due = !may_beacon(node, vips, now);
+        self.is_beacon_due = !may_send_beacon(node, vips, now);
         if !self.is_beacon_due {
             self.fence_without_beacon
                 .get_or_insert(node.fence_closes_at);
-            node.fence_closes_at = now + node.timing.fence();
+            node.fence_closes_at = now + node.timing.fence_open_time();
         }
         self.interval = interval_to_advertise(node, vips, now);
-        limits.publish(node, now);
-        effects.push(Output::Advertise(self.broadcast(node, vips, now)));
+        limits.copy_reports_to_advertisement(node, now);
+        effects.push(Output::Advertise(self.next_broadcast(node, vips, now)));
         self.schedule_next(node, vips, now);
     }
 
@@ -161,28 +166,28 @@ impl Advertiser {
     /// copy that keeps the fence open. If the process has paused since the beacon was planned, the
     /// majority's votes can be too short by now, or the fence can have closed. The beacon then
     /// stays due.
-    pub(super) fn take_beacon(
+    pub(super) fn confirm_beacon(
         &mut self,
         node: &mut NodeState,
         vips: &[VipInstance],
         now: Time,
     ) -> bool {
         let closes_at = self.fence_without_beacon.take();
-        let is_allowed = may_beacon(node, vips, now) && closes_at.is_none_or(|at| now < at);
+        let is_allowed = may_send_beacon(node, vips, now) && closes_at.is_none_or(|at| now < at);
         if let Some(closes_at) = closes_at
             && !is_allowed
         {
             node.fence_closes_at = node.fence_closes_at.min(closes_at);
             self.is_beacon_due = true;
         }
-        is_allowed || may_beacon_for_ring(node, vips, now)
+        is_allowed || may_send_beacon_as_non_holder(node, vips, now)
     }
 
     /// Sets the time of the next regular advertisement. An extra advertisement doesn't shift the
     /// schedule, and missed ones are not sent later.
     fn schedule_next(&mut self, node: &NodeState, vips: &[VipInstance], now: Time) {
         let mut interval = self.interval;
-        if self.joins_holder(node, vips, now) {
+        if self.advertises_right_after_holder(node, vips, now) {
             interval += node.timing.interval * WAIT_FOR_HOLDER / 10;
         }
         while self.advertise_at <= now {
@@ -194,7 +199,7 @@ impl Advertiser {
 
     /// Builds the next advertisement to all members. Its `broadcast_sequence` lets them measure the
     /// packet loss.
-    pub(super) fn broadcast(
+    pub(super) fn next_broadcast(
         &mut self,
         node: &mut NodeState,
         vips: &[VipInstance],
@@ -203,24 +208,24 @@ impl Advertiser {
         self.broadcast_sequence += 1;
         Advertisement {
             broadcast_sequence: Some(self.broadcast_sequence),
-            ..self.unicast(node, vips, now)
+            ..self.next_unicast(node, vips, now)
         }
     }
 
     /// Builds an advertisement for a single member, with the next sequence number.
-    pub(super) fn unicast(
+    pub(super) fn next_unicast(
         &self,
         node: &mut NodeState,
         vips: &[VipInstance],
         now: Time,
     ) -> Advertisement {
         node.sequence += 1;
-        self.current(node, vips, now)
+        self.current_advertisement(node, vips, now)
     }
 
     /// Builds an advertisement of this node's present state without using up a sequence number: it
     /// has that of the last advertisement.
-    pub(super) fn current(
+    pub(super) fn current_advertisement(
         &self,
         node: &NodeState,
         vips: &[VipInstance],
@@ -240,27 +245,31 @@ impl Advertiser {
                 && vips.iter().all(|vip| vip.state() == VipState::Initialize),
             guard: self.guard,
             guard_runs: node.guard_runs,
-            indicators: node.results.reports(now).collect(),
+            indicators: node.results.reports_to_advertise(now).collect(),
             abilities: node.paths.abilities.clone(),
             vips: vips
                 .iter()
                 .map(|vip| vip.advertisement(&node.context(now)))
                 .collect(),
-            last_seen: node.members.last_seen(now),
+            last_seen: node.members.last_seen_entries(now),
             findings: node.paths.findings.clone(),
             voters: node.settings.voters.clone().unwrap_or_default(),
             can_vote: node.can_vote,
             extension: Extension {
-                listeners: listeners(node, vips),
+                listeners: listeners_to_advertise(node, vips),
                 other_address: node.paths.host.other_address,
                 drained_backends: node.drained_backends,
                 backend_loads: node.backend_loads.clone(),
                 newest_generation: node.files.newest_generation(),
-                file_generations: node.files.to_advertise(&node.members, now),
+                file_generations: node.files.generations_to_advertise(&node.members, now),
                 unsteady_services: node.results.unsteady_services(),
                 steady_backends: node.services.steady_backends(node.peers(now)),
                 lost_backends: node.services.lost_backends(),
-                only_multicast_from: node.members.only_multicast(now).map(|(id, _)| id).collect(),
+                only_multicast_from: node
+                    .members
+                    .received_only_by_multicast(now)
+                    .map(|(id, _)| id)
+                    .collect(),
             },
         }
     }
@@ -269,7 +278,7 @@ impl Advertiser {
 /// The states of this node's listening ports, for its advertisement. If a program that listened
 /// only at a held VIP has crashed, the holder still reports that it binds only the VIP. Otherwise a
 /// backup that starts meanwhile would count its own missing listener as a fault.
-fn listeners(node: &NodeState, vips: &[VipInstance]) -> Listeners {
+fn listeners_to_advertise(node: &NodeState, vips: &[VipInstance]) -> Listeners {
     let measured = &node.paths.host.listeners;
     let mut listeners = measured.clone();
     let held = vips.iter().filter(|vip| vip.is_holding());
@@ -281,7 +290,7 @@ fn listeners(node: &NodeState, vips: &[VipInstance]) -> Listeners {
                 .insert(wildcard(address), ListenerState::OnlyAtVip);
         }
     }
-    listeners.advertised()
+    listeners.truncated_for_advertisement()
 }
 
 /// Orders the guard to renew the holds (leases) of the VIPs that this node holds. Late votes can
@@ -290,12 +299,18 @@ fn listeners(node: &NodeState, vips: &[VipInstance]) -> Listeners {
 fn renew_holds(node: &mut NodeState, vips: &[VipInstance], now: Time, effects: &mut Effects) {
     let held = vips.iter().filter(|vip| vip.is_holding());
     let holds: Vec<_> = held
-        .map(|vip| (vip, vip.situation(&node.context(now)).hold_end()))
+        .map(|vip| {
+            (
+                vip,
+                vip.election_situation(&node.context(now)).end_of_new_hold(),
+            )
+        })
         .collect();
     let Some(first_end) = holds.iter().map(|(_, until)| *until).min() else {
         return;
     };
-    let opens_fence = !may_beacon(node, vips, now) && first_end > node.fence_closes_at + FENCE_STEP;
+    let opens_fence =
+        !may_send_beacon(node, vips, now) && first_end > node.fence_closes_at + FENCE_STEP;
     for (vip, until) in holds {
         effects.push(Output::Order(
             vip.id(),
@@ -314,7 +329,7 @@ fn renew_holds(node: &mut NodeState, vips: &[VipInstance], now: Time, effects: &
 /// The interval until the next advertisement: longer for a backup in a large cluster.
 fn interval_to_advertise(node: &NodeState, vips: &[VipInstance], now: Time) -> Duration {
     let interval = node.timing.interval;
-    if !vips.iter().all(VipInstance::is_passive) {
+    if !vips.iter().all(VipInstance::may_advertise_less_often) {
         return interval;
     }
     let others = node.members.alive_or_suspect(now).count();
@@ -324,7 +339,7 @@ fn interval_to_advertise(node: &NodeState, vips: &[VipInstance], now: Time) -> D
     // With a majority, a node claims a VIP only if recent advertisements show that a majority
     // receives it (R15 of `PROTOCOL.md`). So the interval must stay well below the grant time.
     if node.quorum.is_some() {
-        longer.min(node.timing.grant() / 5).max(interval)
+        longer.min(node.timing.vote_validity() / 5).max(interval)
     } else {
         longer
     }
@@ -337,7 +352,7 @@ mod tests {
     use super::*;
     use crate::{
         Core, Input, LinkState, Mac, MemberId, Message, PreemptPolicy, ProbeMethod, Resignation,
-        Settings, VipAdvertisement, VipId, VipSettings, ideal_answer,
+        Settings, VipAdvertisement, VipId, VipSettings, ideal_guard_reply,
     };
 
     const VIP: VipId = VipId(1);
@@ -507,7 +522,7 @@ mod tests {
                         self.sent.push((self.now, advertisement.interval));
                     }
                     other => {
-                        if let Some(input) = ideal_answer(&other) {
+                        if let Some(input) = ideal_guard_reply(&other) {
                             self.core.handle(input, self.now);
                         }
                     }

@@ -62,17 +62,17 @@ impl Agenda {
     pub(super) fn reset(&mut self, vips: usize, now: Time) {
         self.entries = vec![Entry::default(); vips];
         self.deadline = None;
-        self.wake_all(now);
+        self.make_all_vips_due(now);
     }
 
-    pub(super) fn wake(&mut self, vip: usize, now: Time) {
+    pub(super) fn make_vip_due(&mut self, vip: usize, now: Time) {
         let entry = &mut self.entries[vip];
         entry.woken_at = now;
         entry.rests_until = Time::ZERO;
         self.rests_until = Time::ZERO;
     }
 
-    pub(super) fn wake_all(&mut self, now: Time) {
+    pub(super) fn make_all_vips_due(&mut self, now: Time) {
         self.entries
             .iter_mut()
             .for_each(|entry| entry.rests_until = Time::ZERO);
@@ -81,7 +81,7 @@ impl Agenda {
     }
 
     /// The positions of the VIPs that need a decision at `now`, in ascending order.
-    pub(super) fn due(&self, now: Time) -> Vec<usize> {
+    pub(super) fn due_vips(&self, now: Time) -> Vec<usize> {
         let entries = if now < self.rests_until {
             &[]
         } else {
@@ -93,7 +93,11 @@ impl Agenda {
     }
 
     /// Schedules the next decision of each VIP that this round of the control loop has decided.
-    pub(super) fn record(&mut self, decided: impl Iterator<Item = Decided>, now: Time) {
+    pub(super) fn schedule_decided_vips(
+        &mut self,
+        decided: impl Iterator<Item = Decided>,
+        now: Time,
+    ) {
         for Decided {
             vip,
             rests_until,

@@ -6,7 +6,7 @@ use crate::guard::VipOrder;
 /// For tests: the input with which a faultless guard process would answer an output of the core at
 /// once, on a network where no other machine has the address. `None` if the output gets no answer
 /// from the guard.
-pub fn ideal_answer(output: &Output) -> Option<Input> {
+pub fn ideal_guard_reply(output: &Output) -> Option<Input> {
     let (vip, order) = match *output {
         Output::Order(vip, order) => (vip, order),
         Output::CountConnections { vip, reset } => (vip, VipOrder::Reset(reset)),

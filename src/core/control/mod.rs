@@ -20,7 +20,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::ideal_guard::ideal_answer;
+pub use self::ideal_guard::ideal_guard_reply;
 pub use self::outlook::Outlook;
 pub use self::saved::SavedState;
 
@@ -41,7 +41,7 @@ use crate::model::{
     Indicator, LinkState, Mac, MemberId, Message, OverrideTarget, Overrides, Placement, Reason,
     ServiceId, Settings, Stamp, Time, Tracked, Verdict, VipAdvertisement, VipId, VipState, hash,
 };
-use crate::node::{Context, NodeState, Streak};
+use crate::node::{Context, IndicatorStreak, NodeState};
 use crate::paths;
 use crate::policy::{self, Contribution, NodeOrder, VipIndicators, group, placement};
 use crate::services::{Backend, CheckResult, CheckRun, Health, Pool, Pools, Reach, Service};
@@ -117,7 +117,7 @@ impl Core {
     /// measures about itself to compare it with the others, such as gateway, services and ports.
     fn assign_indicators(&mut self, now: Time) {
         let settings = || self.vips.iter().map(VipInstance::settings);
-        let groups = VipIndicators::of_groups(settings(), &self.node.settings.services);
+        let groups = VipIndicators::by_group(settings(), &self.node.settings.services);
         let faults = groups
             .values()
             .flat_map(|indicators| indicators.faults.values().copied());
@@ -126,7 +126,7 @@ impl Core {
             .map(|(tracked, _)| Indicator::from(*tracked));
         self.node.results.set_indicators(faults.chain(tracked), now);
         for vip in &mut self.vips {
-            let indicators = &groups[&vip.settings().elected_as()];
+            let indicators = &groups[&vip.settings().group_leader_or_self()];
             vip.candidate.set_indicators(Arc::clone(indicators));
         }
         self.effects.wakes_all_vips = true;
@@ -158,9 +158,9 @@ impl Core {
             self.needs_new_guard = true;
         }
         self.assign_indicators(now);
-        self.retire_votes();
-        self.limits.reload();
-        self.orphans.find(&self.node, &self.vips, now);
+        self.retire_votes_of_removed_addresses();
+        self.limits.schedule_rebuild();
+        self.orphans.refresh(&self.node, &self.vips, now);
         // Apply the overrides again: some may name backends or VIPs that this reload has added.
         self.apply_overrides_at = Some(Time::ZERO);
         self.apply_overrides(now);
@@ -171,13 +171,13 @@ impl Core {
 
     /// Keeps requesting the majority's votes for the addresses that a reload has removed from their
     /// VIPs, until a new guard has removed them from the kernel (R23 of `PROTOCOL.md`).
-    fn retire_votes(&mut self) {
+    fn retire_votes_of_removed_addresses(&mut self) {
         let of_vips = self.vips.iter().flat_map(|vip| {
             let addresses = vip.settings().addresses.iter();
             addresses.map(|address| (*address, vip.id()))
         });
         if let Some(quorum) = &mut self.node.quorum {
-            quorum.retire_other_addresses(&of_vips.collect());
+            quorum.retire_removed_addresses(&of_vips.collect());
         }
     }
 
@@ -202,11 +202,13 @@ impl Core {
                 message,
                 age,
             } => {
-                self.receive(from, address, incarnation, message, now - age, now);
+                self.receive_message(from, address, incarnation, message, now - age, now);
             }
             Input::OtherVersion => node.record_other_version(now),
-            Input::Contact(address) => node.roster.record_contact(address, now),
-            Input::SeedResolved { host, addresses } => node.roster.record_lookup(&host, &addresses),
+            Input::Contact(address) => node.roster.record_possible_node_at(address, now),
+            Input::SeedResolved { host, addresses } => {
+                node.roster.record_seed_dns_result(&host, &addresses)
+            }
             Input::Gossip {
                 member,
                 values,
@@ -214,21 +216,26 @@ impl Core {
             } => {
                 node.roster.record_admin_address(member, values.admin);
                 for (id, record) in values.absent_nodes {
-                    node.roster.record_report(id, record, wall_clock, now);
+                    node.roster
+                        .record_absence_reported_by_peer(id, record, wall_clock, now);
                 }
                 self.orphans
                     .reported
                     .insert(member, values.orphaned_overrides);
             }
-            Input::Forget(member) => node.roster.forget(member),
+            Input::Forget(member) => node.roster.forget_absent_node(member),
             Input::GuardResigned { of, resignation } => {
                 self.receive_guard_resignation(of, resignation, now);
             }
 
-            Input::Held { vip, until } => self.record_hold(vip, until, now),
-            Input::Released { vip } => self.with_vip(vip, now, VipInstance::released),
+            Input::Held { vip, until } => self.record_confirmed_hold(vip, until, now),
+            Input::Released { vip } => {
+                self.with_vip(vip, now, VipInstance::record_addresses_released)
+            }
             Input::HoldLost { vip, cause } => {
-                self.with_vip(vip, now, |vip, context| vip.hold_lost(cause, context));
+                self.with_vip(vip, now, |vip, context| {
+                    vip.record_hold_lost(cause, context)
+                });
             }
             Input::AddressProbed {
                 vip,
@@ -236,26 +243,28 @@ impl Core {
                 competitors,
             } => {
                 self.with_vip(vip, now, |vip, context| {
-                    vip.address_probed(requested_at, &competitors, context);
+                    vip.record_probe_sent(requested_at, &competitors, context);
                 });
             }
             Input::AddressAnswered { vip, mac, by_ip } => {
                 self.with_vip(vip, now, |vip, context| {
-                    vip.address_answered(mac, by_ip, context);
+                    vip.record_address_in_use(mac, by_ip, context);
                 });
             }
             Input::Addition { vip, report } => {
                 self.with_vip(vip, now, |vip, context| {
-                    vip.record_addition(report, context);
+                    vip.record_report_on_added_addresses(report, context);
                 });
             }
-            Input::Adopt(vip) => self.in_election(vip, now, Election::adopt),
+            Input::Adopt(vip) => self.with_election(vip, now, Election::adopt_from_foreign_machine),
             Input::Offer { vip, is_offered } => {
                 self.with_vip(vip, now, |vip, _| vip.is_offered = is_offered);
             }
             Input::ConnectionsCounted { vip, connections } => {
                 effects.revision += 1;
-                self.with_vip(vip, now, |vip, _| vip.resets.record_count(connections));
+                self.with_vip(vip, now, |vip, _| {
+                    vip.resets.record_connection_count(connections)
+                });
             }
             Input::ResetConfirmed { vip, reset } => {
                 self.with_vip(vip, now, |vip, _| vip.resets.record_confirmation(reset));
@@ -266,8 +275,12 @@ impl Core {
                     effects.push(Output::Send { to, message });
                 }
             }
-            Input::Hidden { vip } => self.with_vip(vip, now, |vip, _| vip.resets.record_gap()),
-            Input::NotDraining { vip } => self.with_vip(vip, now, VipInstance::record_refusal),
+            Input::Hidden { vip } => self.with_vip(vip, now, |vip, _| {
+                vip.resets.record_addresses_were_missing()
+            }),
+            Input::NotDraining { vip } => {
+                self.with_vip(vip, now, VipInstance::record_hiding_refused)
+            }
             Input::RingRefused(is_refused) => {
                 for vip in &mut self.vips {
                     vip.ring_view.is_refused = is_refused;
@@ -275,7 +288,9 @@ impl Core {
             }
             Input::Reached { vip, reached } => {
                 effects.revision += 1;
-                self.with_vip(vip, now, |vip, _| vip.ring_view.record_check(reached));
+                self.with_vip(vip, now, |vip, _| {
+                    vip.ring_view.record_test_packet_result(reached)
+                });
             }
             Input::Neighbour { vip, address } => {
                 self.with_vip(vip, now, |vip, _| {
@@ -286,10 +301,10 @@ impl Core {
                 effects.publish_change();
                 self.with_vip(vip, now, |vip, _| vip.candidate.reaches_gateway = answers);
             }
-            Input::Notified { vip, has_failed } => self.record_notify(vip, has_failed, now),
+            Input::Notified { vip, has_failed } => self.record_notify_result(vip, has_failed, now),
             Input::PathChecked { number, outcome } => {
                 effects.revision += 1;
-                node.paths.record(number, outcome);
+                node.paths.record_outcome(number, outcome);
             }
             Input::Host(host) => {
                 if node.paths.host != host {
@@ -302,11 +317,11 @@ impl Core {
                     effects.publish_node_change();
                 }
             }
-            Input::Link { vip, state, mac } => self.record_link(vip, state, mac, now),
+            Input::Link { vip, state, mac } => self.record_link_state(vip, state, mac, now),
             Input::Paused(late) => {
                 for vip in &mut self.vips {
-                    vip.ring_view.record_pause(late, &node.context(now));
-                    vip.candidate.neighbours.record_pause(late, now);
+                    vip.ring_view.record_process_pause(late, &node.context(now));
+                    vip.candidate.neighbours.record_process_pause(late, now);
                 }
             }
             Input::OwnAddress(address) => {
@@ -323,9 +338,9 @@ impl Core {
                 effects.advertise_now = true;
                 if runs {
                     for vip in &mut self.vips {
-                        vip.resets.repeat();
+                        vip.resets.make_next_order_due();
                         // The repeated order makes a new guard renew hidden addresses at once.
-                        if vip.is_hidden() {
+                        if vip.has_hidden_addresses() {
                             effects
                                 .push(Output::Order(vip.id(), VipOrder::Release { drain: true }));
                         }
@@ -333,7 +348,7 @@ impl Core {
                 }
             }
             Input::FenceInstalled => {
-                let hold_ends = self.vips.iter().filter_map(VipInstance::hold_until);
+                let hold_ends = self.vips.iter().filter_map(VipInstance::hold_expires_at);
                 node.fence_closes_at = hold_ends.fold(node.fence_closes_at, Time::min);
                 self.advertiser.is_beacon_due = true;
             }
@@ -351,7 +366,7 @@ impl Core {
             | Input::FileChecked { .. } => self.record_health(input, now),
 
             Input::Override { target, entry } => {
-                if node.overrides.apply(target, entry) == Ok(true) {
+                if node.overrides.insert_if_newer(target, entry) == Ok(true) {
                     self.apply_overrides_at = Some(Time::ZERO);
                     effects.push(Output::OverrideChanged { entry });
                 }
@@ -360,9 +375,9 @@ impl Core {
                 node.becomes_witness = becomes_witness;
                 effects.wakes_all_vips = true;
             }
-            Input::Transfers(transfers) => node.transfers.record(transfers, now),
+            Input::Transfers(transfers) => node.transfers.record_sync_state(transfers, now),
             Input::BackendLoads(loads) => self.limits.record_loads(&loads),
-            Input::Synced => node.readiness.set_synced(),
+            Input::Synced => node.readiness.record_gossip_synced(),
             Input::Shutdown => {
                 node.record_stop_request(now);
                 // Advertise at once that this node is leaving. A witness or a drained node has no
@@ -383,7 +398,7 @@ impl Core {
                 failure,
             } => {
                 node.services
-                    .record_addresses(backend, &name, &addresses, failure, effects);
+                    .record_dns_lookup(backend, &name, &addresses, failure, effects);
             }
             Input::HealthChecked {
                 backend,
@@ -421,11 +436,17 @@ impl Core {
                 advice,
                 failure,
             } => {
-                node.services
-                    .record_advice(backend, address, advice, failure.as_ref(), effects);
+                node.services.record_agent_report(
+                    backend,
+                    address,
+                    advice,
+                    failure.as_ref(),
+                    effects,
+                );
             }
             Input::ConnectFailed { backend, address } => {
-                node.services.eject(backend, address, now, effects);
+                node.services
+                    .eject_after_failed_connect(backend, address, now, effects);
             }
             Input::ConnectOverdue { backend, address } => {
                 node.services
@@ -433,7 +454,7 @@ impl Core {
             }
             Input::ConnectSucceeded { backend, address } => {
                 node.services
-                    .record_connection(backend, address, now, effects);
+                    .record_successful_connect(backend, address, now, effects);
             }
             Input::HealthViews {
                 member,
@@ -441,7 +462,7 @@ impl Core {
                 verdicts,
             } => {
                 node.services
-                    .record_views(member, service, &verdicts, effects);
+                    .record_member_verdicts(member, service, &verdicts, effects);
             }
             Input::Listening { service, listening } => {
                 effects.revision += 1;
@@ -457,18 +478,21 @@ impl Core {
             } => {
                 let passes = failure.is_none();
                 if !is_extra {
-                    node.services.record_check(check, failure, None, effects);
+                    node.services
+                        .record_check_result(check, failure, None, effects);
                 }
-                node.services.record_run(check, passes, now - age, effects);
+                node.services
+                    .record_check_run(check, passes, now - age, effects);
             }
             Input::FileChecked { check, number } => {
-                node.services.record_check(
+                node.services.record_check_result(
                     check,
                     (number != 0).then_some(CommandFailure::Number(number)),
                     Some(number),
                     effects,
                 );
-                node.services.record_run(check, number == 0, now, effects);
+                node.services
+                    .record_check_run(check, number == 0, now, effects);
             }
             other => debug_assert!(false, "{other:?} is not about health"),
         }
@@ -476,33 +500,38 @@ impl Core {
 
     /// Records whether the `notify` commands of `vip` have failed. For a VIP in a group the result
     /// is stored at the group's leader, which keeps the results of all VIPs in the group.
-    fn record_notify(&mut self, vip: VipId, has_failed: bool, now: Time) {
-        if let Some(leader) = self.vip(vip).map(|vip| vip.settings().elected_as()) {
+    fn record_notify_result(&mut self, vip: VipId, has_failed: bool, now: Time) {
+        if let Some(leader) = self
+            .vip(vip)
+            .map(|vip| vip.settings().group_leader_or_self())
+        {
             self.with_vip(leader, now, |leader, _| {
-                leader.candidate.path.record_notify(vip, has_failed);
+                leader.candidate.path.record_notify_result(vip, has_failed);
             });
         }
     }
 
-    fn record_hold(&mut self, vip: VipId, until: Time, now: Time) {
+    fn record_confirmed_hold(&mut self, vip: VipId, until: Time, now: Time) {
         let Some(index) = self.vip_index(vip) else {
             return;
         };
         // The confirmation of a renewal only moves a deadline into the future, so it doesn't wake
         // the VIP for a decision.
         if !self.vips[index].election.extend_hold(until) {
-            self.in_election(vip, now, |election, situation| {
-                election.hold_confirmed(until, situation);
+            self.with_election(vip, now, |election, situation| {
+                election.handle_hold_confirmed(until, situation);
             });
         }
     }
 
-    fn record_link(&mut self, vip: VipId, state: LinkState, mac: Mac, now: Time) {
+    fn record_link_state(&mut self, vip: VipId, state: LinkState, mac: Mac, now: Time) {
         let Some(index) = self.vip_index(vip) else {
             return;
         };
-        let any_link =
-            |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().ineligibility().is_none());
+        let any_link = |vips: &[VipInstance]| {
+            vips.iter()
+                .any(|vip| vip.link().ineligibility_cause().is_none())
+        };
         let had_link = any_link(&self.vips);
         let before = self.vips[index].link();
         self.vips[index].candidate.link = Some(state);
@@ -516,16 +545,16 @@ impl Core {
             // This link has just returned, and the node may not reach its backends yet. That needs
             // no note during a sweep of health checks, because the node isn't ready then anyway: it
             // has just started, or all its links have returned together.
-            if before.ineligibility().is_some() && services.is_round_complete() {
+            if before.ineligibility_cause().is_some() && services.is_sweep_complete() {
                 self.vips[index].candidate.link_returned_at = Some(now);
             }
             // The node stays ready, so that the VIPs on other interfaces don't move. Check the
             // backends at once, to find those that it no longer reaches.
-            services.request_checks();
+            services.request_check_of_all_backends();
         } else {
             // All links are down, or the first one has returned. The earlier health checks say
             // nothing about now, so the node isn't ready until all backends are checked again.
-            services.start_round(&mut self.effects);
+            services.start_sweep(&mut self.effects);
         }
     }
 
@@ -537,8 +566,9 @@ impl Core {
 
     /// Builds an advertisement to all members outside the regular schedule, for example for a node
     /// that has just appeared. The caller sends it at once.
-    pub fn introduce(&mut self, now: Time) -> Advertisement {
-        self.advertiser.broadcast(&mut self.node, &self.vips, now)
+    pub fn build_extra_advertisement(&mut self, now: Time) -> Advertisement {
+        self.advertiser
+            .next_broadcast(&mut self.node, &self.vips, now)
     }
 
     /// When [`decide`](Self::decide) is due at the latest. Every input can change it.
@@ -548,7 +578,7 @@ impl Core {
         }
         let deadlines = [
             self.agenda.deadline(),
-            self.node.next_change(self.decided_at),
+            self.node.next_shared_deadline(self.decided_at),
             self.outbox.deadline(),
             self.node.readiness.deadline(),
             self.apply_overrides_at,
@@ -572,23 +602,27 @@ impl Core {
     pub fn decide(&mut self, now: Time) {
         self.has_news = false;
         let previous = std::mem::replace(&mut self.decided_at, now);
-        self.effects.wakes_all_vips |= self.node.next_change(previous).is_some_and(|at| now >= at);
+        self.effects.wakes_all_vips |= self
+            .node
+            .next_shared_deadline(previous)
+            .is_some_and(|at| now >= at);
         if self.node.update_roster(now, &mut self.effects) {
             self.orphans
-                .find(&self.node, &self.vips, now + ARRIVAL_DELAY);
+                .refresh(&self.node, &self.vips, now + ARRIVAL_DELAY);
         }
-        for (target, entry) in self.orphans.find_ends(&self.node, now) {
+        for (target, entry) in self.orphans.tombstones_to_apply(&self.node, now) {
             self.record(Input::Override { target, entry }, now);
         }
         self.apply_overrides(now);
-        self.node.update(now, &mut self.effects);
-        self.update_paths(now);
+        self.node
+            .update_services_and_readiness(now, &mut self.effects);
+        self.update_path_checks(now);
         let wakes_all = std::mem::take(&mut self.effects.wakes_all_vips);
         if wakes_all {
-            self.agenda.wake_all(now);
+            self.agenda.make_all_vips_due(now);
         }
-        let due = self.with_groups(self.agenda.due(now));
-        self.update_results(&due, wakes_all, now);
+        let due = self.add_vips_of_same_groups(self.agenda.due_vips(now));
+        self.update_indicator_results(&due, wakes_all, now);
         let has_other_nodes = wakes_all || !due.is_empty();
         if !due.is_empty() {
             self.decide_vips(due, now);
@@ -602,14 +636,14 @@ impl Core {
         );
         self.request_votes(now);
         self.send_resignations(now);
-        self.advertiser.update(
+        self.advertiser.advertise_and_renew_if_due(
             &mut self.node,
             &self.vips,
             &mut self.limits,
             now,
             &mut self.effects,
         );
-        self.send_replies(now);
+        self.send_requested_advertisements(now);
         self.reset_waiting_clients(now);
     }
 
@@ -623,7 +657,7 @@ impl Core {
         };
         for list in self
             .waiting_clients
-            .take_due(&self.node.members, resets, now)
+            .take_clients_to_reset(&self.node.members, resets, now)
         {
             self.effects.push(Output::ResetClients(list));
         }
@@ -631,7 +665,7 @@ impl Core {
 
     /// Extends `due`, a sorted list of positions in `self.vips`, by all VIPs that are in a group
     /// with one of the listed VIPs.
-    fn with_groups(&self, mut due: Vec<usize>) -> Vec<usize> {
+    fn add_vips_of_same_groups(&self, mut due: Vec<usize>) -> Vec<usize> {
         let leader = |at: &usize| self.vips[*at].settings().leader;
         let leaders: BTreeSet<VipId> = due.iter().filter_map(leader).collect();
         if !leaders.is_empty() {
@@ -646,10 +680,12 @@ impl Core {
     /// Updates this node's results of the indicators (gateway, services, checks, ports), before the
     /// VIPs at the positions `due` compare them with those of other nodes. Without `has_news`, no
     /// verdict has changed on any node.
-    fn update_results(&mut self, due: &[usize], has_news: bool, now: Time) {
+    fn update_indicator_results(&mut self, due: &[usize], has_news: bool, now: Time) {
         for index in due {
             let mut samples = Vec::new();
-            self.with_vip_at(*index, now, |vip, context| samples = vip.measure(context));
+            self.with_vip_at(*index, now, |vip, context| {
+                samples = vip.measure_indicators(context)
+            });
             for sample in samples {
                 self.node.results.record(sample, now);
             }
@@ -674,7 +710,7 @@ impl Core {
                 grouped.push((&mut vip.candidate, holder));
             }
         }
-        group::update(grouped, &context);
+        group::update_group_states(grouped, &context);
         let is_spread =
             |vip: &&VipInstance| vip.settings().preempt_policy.placement == Placement::Spread;
         let mut rebalance = None;
@@ -687,7 +723,7 @@ impl Core {
                     candidate: &vip.candidate,
                     election: &vip.election,
                 });
-            rebalance = placement::rebalance(&spread.collect::<Vec<_>>(), &context);
+            rebalance = placement::next_rebalancing_move(&spread.collect::<Vec<_>>(), &context);
             due.extend(rebalance.and_then(|(vip, _)| self.vip_index(vip)));
         }
         due.sort_unstable();
@@ -708,27 +744,27 @@ impl Core {
         let context = self.node.context(now);
         let decided = due.into_iter().map(|at| Decided {
             vip: at,
-            rests_until: self.vips[at].rests_until(&context),
+            rests_until: self.vips[at].may_skip_updates_until(&context),
             deadline: self.vips[at].deadline(&context),
         });
-        self.agenda.record(decided, now);
+        self.agenda.schedule_decided_vips(decided, now);
     }
 
     /// Plans the path checks (test connections to other nodes) for the present holders of the VIPs,
     /// and passes their latest results to each VIP's policy.
-    fn update_paths(&mut self, now: Time) {
+    fn update_path_checks(&mut self, now: Time) {
         let revision = self.revision();
         let context = self.node.context(now);
-        let Some(checks) = self.path_plan.update(&self.vips, revision, &context) else {
+        let Some(checks) = self.path_plan.replan_if_due(&self.vips, revision, &context) else {
             return;
         };
-        let own = path_plan::own_role(&self.vips, &context);
+        let own = path_plan::own_role_in_path_checks(&self.vips, &context);
         let NodeState { paths, members, .. } = &mut self.node;
         let changed_checks = paths.replace_checks(checks, self.path_plan.has_repair);
-        if paths.evaluate(own, members, now) {
+        if paths.update_advertised_results(own, members, now) {
             self.effects.publish_node_change();
         }
-        let results = paths.results_of_holds(own);
+        let results = paths.results_by_vip(own);
         self.effects
             .outputs
             .extend(changed_checks.map(Output::CheckPaths));
@@ -736,7 +772,7 @@ impl Core {
             let view = results.get(&vip.id()).copied();
             if std::mem::replace(&mut vip.candidate.path.view, view) != view {
                 self.effects.publish_change();
-                self.agenda.wake(index, now);
+                self.agenda.make_vip_due(index, now);
             }
         }
     }
@@ -748,7 +784,7 @@ impl Core {
             return;
         }
         self.orphans
-            .find(&self.node, &self.vips, now + ARRIVAL_DELAY);
+            .refresh(&self.node, &self.vips, now + ARRIVAL_DELAY);
         let NodeState {
             overrides,
             admin_state,
@@ -759,33 +795,35 @@ impl Core {
         } = &mut self.node;
         self.apply_overrides_at = overrides.deadline(now);
         self.effects.wakes_all_vips = true;
-        *admin_state = overrides.node(&settings.name, now);
+        *admin_state = overrides.node_state(&settings.name, now);
         services.apply_overrides(overrides, now, &mut self.effects);
         let backends = services.list.iter().flat_map(Service::backends);
-        let drained = backends.filter(|backend| backend.admin() != AdminState::Ready);
+        let drained = backends.filter(|backend| backend.admin_state() != AdminState::Ready);
         let sum = drained.fold(0, |sum, backend| sum ^ hash(backend.id().0));
         self.effects.advertise_now |= std::mem::replace(drained_backends, sum) != sum;
         let context = self.node.context(now);
         for index in 0..self.vips.len() {
             let leader = self
                 .vip_positions
-                .get(&self.vips[index].settings().elected_as());
+                .get(&self.vips[index].settings().group_leader_or_self());
             let name = self.vips[*leader.unwrap_or(&index)].name();
-            let destination = self.node.overrides.pin(name, now);
-            let stamp = self.node.overrides.move_stamp(name);
+            let destination = self.node.overrides.pinned_holder(name, now);
+            let stamp = self.node.overrides.latest_move_stamp(name);
             self.vips[index]
                 .candidate
                 .record_move(destination, stamp, &context);
         }
     }
 
-    fn in_election(
+    fn with_election(
         &mut self,
         vip: VipId,
         now: Time,
         step: impl FnOnce(&mut Election, &election::Situation<'_>),
     ) {
-        self.with_vip(vip, now, |vip, context| vip.in_election(context, step));
+        self.with_vip(vip, now, |vip, context| {
+            vip.run_election_step(context, step)
+        });
     }
 
     /// Runs `step` on the state of a VIP, queues the outputs that follow, and makes the next round
@@ -797,7 +835,7 @@ impl Core {
         step: impl FnOnce(&mut VipInstance, &Context<'_>),
     ) {
         if let Some(index) = self.vip_index(vip) {
-            self.agenda.wake(index, now);
+            self.agenda.make_vip_due(index, now);
             self.with_vip_at(index, now, step);
         }
     }
@@ -809,18 +847,22 @@ impl Core {
         step: impl FnOnce(&mut VipInstance, &Context<'_>),
     ) {
         let vip = &mut self.vips[index];
-        let summary = vip.advertised_summary();
+        let summary = vip.urgent_advertisement_fields();
         let was_holding = vip.is_holding();
         let had_addition = vip.addition.is_some();
         step(vip, &self.node.context(now));
         // While added addresses were acquired separately, the guard had them as a VIP of their own.
         // The VIPs of a guard never change, so the end of that needs a new guard.
         self.needs_new_guard |= had_addition && vip.addition.is_none();
-        if vip.advertised_summary() != summary {
+        if vip.urgent_advertisement_fields() != summary {
             self.effects.publish_change();
-            self.agenda.wake(index, now);
+            self.agenda.make_vip_due(index, now);
         }
-        let new_hold_end = if was_holding { None } else { vip.hold_until() };
+        let new_hold_end = if was_holding {
+            None
+        } else {
+            vip.hold_expires_at()
+        };
         for output in vip.outputs.drain(..) {
             // Send a member only one query, even if several VIPs ask for it: one reply has the
             // state of all VIPs.
@@ -837,7 +879,8 @@ impl Core {
         }
         if let Some(resignation) = vip.resignation.take() {
             self.node.record_release(resignation, now);
-            self.outbox.broadcast(resignation, &self.node.members);
+            self.outbox
+                .queue_for_all_members(resignation, &self.node.members);
         }
         if let Some(end) = new_hold_end.filter(|end| now < *end) {
             // A hold has begun, and the guard has opened its fence until `end`. Track the earliest
@@ -871,8 +914,10 @@ impl Core {
 
     /// Whether a VIP has just begun to drain, and its connections are not counted yet. A status
     /// should wait for that number. This is true for some milliseconds, and 300 ms at most.
-    pub fn awaits_first_count(&self, now: Time) -> bool {
-        self.vips.iter().any(|vip| vip.awaits_first_count(now))
+    pub fn awaits_first_connection_count(&self, now: Time) -> bool {
+        self.vips
+            .iter()
+            .any(|vip| vip.awaits_first_connection_count(now))
     }
 
     /// Whether this node needs a majority, and doesn't vote yet because it has just started (R14 of
@@ -892,15 +937,16 @@ impl Core {
             .outbox
             .recipients()
             .filter_map(|id| self.members().get(id));
-        let is_awaited = |member: &Member| member.is_present(self.decided_at);
+        let is_awaited = |member: &Member| member.is_alive_or_suspect(self.decided_at);
         self.node.stop.is_some() && has_released && !recipients.any(is_awaited)
     }
 
     /// Returns whether the advertisement that leaves now also goes out as a beacon. A beacon is a
     /// multicast copy that keeps the fence (the packet filter that silences a hung node's VIPs)
     /// open. Call this right before sending, because a process pause can void a planned beacon.
-    pub fn take_beacon(&mut self, now: Time) -> bool {
-        self.advertiser.take_beacon(&mut self.node, &self.vips, now)
+    pub fn confirm_beacon(&mut self, now: Time) -> bool {
+        self.advertiser
+            .confirm_beacon(&mut self.node, &self.vips, now)
     }
 
     /// The node that holds a VIP, which can be this one. `None` if no holder is known, or the last
@@ -915,7 +961,7 @@ impl Core {
     }
 
     /// Whether this node's interface can have only the IPv4 or only the IPv6 addresses of a VIP.
-    pub fn is_partial(&self, vip: VipId) -> bool {
+    pub fn lacks_ip_version(&self, vip: VipId) -> bool {
         self.vip(vip)
             .is_some_and(|vip| vip.link() == LinkState::Partial)
     }
@@ -943,7 +989,7 @@ impl Core {
     /// seconds. Empty unless this node holds the VIP and no other node has a path check verdict on
     /// it, because such a verdict would already show the fault.
     pub fn unchecked_missing_listeners(&self, vip: &VipInstance) -> Vec<SocketAddr> {
-        let Some(leader) = self.vip(vip.settings().elected_as()) else {
+        let Some(leader) = self.vip(vip.settings().group_leader_or_self()) else {
             return Vec::new();
         };
         let hold = Holder {
@@ -952,7 +998,10 @@ impl Core {
         };
         let now = self.decided_at;
         if !vip.is_holding()
-            || self.members().path_verdict(leader.id(), hold, now) != Verdict::Unknown
+            || self
+                .members()
+                .combined_path_check_result(leader.id(), hold, now)
+                != Verdict::Unknown
         {
             return Vec::new();
         }
@@ -962,29 +1011,40 @@ impl Core {
 
     /// This node's path checks (test connections to VIPs, other nodes and backends), with their
     /// latest results.
-    pub fn paths(&self) -> &paths::Paths {
+    pub fn path_checks(&self) -> &paths::Paths {
         &self.node.paths
     }
 
     /// The addresses of the VIPs that this node holds and at which no port answers the path checks
     /// of other nodes. The driver reports whether real clients are served there all the same.
-    pub fn silent_addresses(&self) -> impl Iterator<Item = IpAddr> {
+    pub fn unreachable_held_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let candidates = self.vips.iter().map(|vip| &vip.candidate);
-        let silent = candidates.filter(|own| own.path.is_silent());
+        let silent = candidates.filter(|own| own.path.answers_no_path_check());
         silent.flat_map(|own| own.indicators.addresses.iter().copied())
     }
 
     /// Why the eligible `node` holds a VIP or doesn't, with the time that it still has to wait for
     /// the VIP, or zero. `None` if the node doesn't advertise the VIP. For a VIP in a group, this
     /// is the reason for the group's leader.
-    pub fn reason(&self, vip: VipId, node: MemberId, now: Time) -> Option<(Reason, Duration)> {
-        let vip = self.vip(vip)?.settings().elected_as();
+    pub fn placement_reason(
+        &self,
+        vip: VipId,
+        node: MemberId,
+        now: Time,
+    ) -> Option<(Reason, Duration)> {
+        let vip = self.vip(vip)?.settings().group_leader_or_self();
         let advertised = |id| {
             if id == self.node.settings.me {
-                return Some((self.advertised(vip, now)?, self.node.settings.config));
+                return Some((
+                    self.own_vip_advertisement(vip, now)?,
+                    self.node.settings.config,
+                ));
             }
             let member = self.members().get(id)?;
-            Some((*member.advertised(vip)?, member.advertisement().config))
+            Some((
+                *member.advertised_vip_entry(vip)?,
+                member.advertisement().config,
+            ))
         };
         let (own, own_file) = advertised(node)?;
         let holder = self.holder(vip, now);
@@ -992,7 +1052,7 @@ impl Core {
             Some(_) if holder == Some(node) => (Reason::Holds, 0),
             Some((theirs, file)) => {
                 let allows_return = own_file == file || self.node.files.is_older(file, own_file);
-                policy::reason_of(node, &own, &theirs, allows_return)
+                policy::why_not_holder(node, &own, &theirs, allows_return)
             }
             None if own.address_answered => (Reason::AddressAnswered, 0),
             None => (Reason::Vacant, 0),
@@ -1002,7 +1062,7 @@ impl Core {
 
     /// Whether the configuration file of `node` is older than that of `other`. Either can be this
     /// node. False if the age of a file is unknown.
-    pub fn has_older_file(&self, node: MemberId, other: MemberId) -> bool {
+    pub fn has_older_config(&self, node: MemberId, other: MemberId) -> bool {
         let file_of = |id| {
             if id == self.node.settings.me {
                 return Some(self.node.settings.config);
@@ -1021,11 +1081,14 @@ impl Core {
     pub fn faults(&self, vip: VipId, node: MemberId, now: Time) -> Vec<Indicator> {
         let context = self.node.context(now);
         let fails = |id| match self.members().get(node) {
-            Some(member) => Streak::of(member, id).is_some_and(Streak::fails),
+            Some(member) => {
+                IndicatorStreak::advertised_by(member, id).is_some_and(IndicatorStreak::fails)
+            }
             None => self.node.results.get(id, now).fails(),
         };
         let vips = self.vip(vip).into_iter();
-        let indicators = vips.flat_map(|vip| vip.candidate.indicators.failing_anywhere(&context));
+        let indicators =
+            vips.flat_map(|vip| vip.candidate.indicators.failing_on_any_node(&context));
         indicators
             .filter(|(id, _)| fails(*id))
             .map(|(_, indicator)| indicator)
@@ -1034,10 +1097,10 @@ impl Core {
 
     /// The nodes to which this holder would hand a VIP back, but which wait out a back-off because
     /// they have lost it too often. Each comes with the time at which its back-off ends.
-    pub fn backed_off(&self, vip: VipId, now: Time) -> Vec<(MemberId, Time)> {
+    pub fn nodes_in_back_off(&self, vip: VipId, now: Time) -> Vec<(MemberId, Time)> {
         let context = self.node.context(now);
         let vips = self.vip(vip).into_iter();
-        let delayed = vips.flat_map(|vip| vip.candidate.delayed_returns(&context));
+        let delayed = vips.flat_map(|vip| vip.candidate.delayed_failbacks(&context));
         let backed_off = delayed.filter(|delay| delay.reason == Reason::BackOff);
         backed_off
             .map(|delay| (delay.member, delay.until))
@@ -1046,48 +1109,59 @@ impl Core {
 
     /// Whether the path checks (test connections) of other nodes suggest that clients can't reach a
     /// port of this node, for example because of its firewall.
-    pub fn is_unreachable(&self) -> bool {
+    pub fn seems_unreachable(&self) -> bool {
         let paths = &self.node.paths;
         let has_closed_port = paths.abilities.count_closed_ports() > 0;
         self.vips.iter().any(|vip| {
             let mut failed = vip.own_failures().iter();
-            vip.candidate.path.is_failing()
-                || !vip.serving_nodes().is_empty() && paths.watches_clients() && has_closed_port
-                || vip.is_marked() && has_closed_port
+            vip.candidate.path.fails_path_checks()
+                || !vip.serving_nodes().is_empty()
+                    && paths.needs_served_ports_report()
+                    && has_closed_port
+                || vip.has_failed_in_last_hold() && has_closed_port
                 || failed.any(|indicator| matches!(indicator, Indicator::Port(..)))
         })
     }
 
     /// What this node's advertisements contain about a VIP.
-    pub fn advertised(&self, vip: VipId, now: Time) -> Option<VipAdvertisement> {
+    pub fn own_vip_advertisement(&self, vip: VipId, now: Time) -> Option<VipAdvertisement> {
         Some(self.vip(vip)?.advertisement(&self.node.context(now)))
     }
 
     /// What a tracked service or check contributes to this node's priority or eligibility for a
     /// VIP. `None` if the VIP doesn't track it.
-    pub fn contribution(&self, vip: VipId, tracked: Tracked) -> Option<Contribution> {
+    pub fn tracked_contribution(&self, vip: VipId, tracked: Tracked) -> Option<Contribution> {
         let track = &self.vip(vip)?.settings().track;
         let (_, weight) = track.iter().find(|(known, _)| *known == tracked)?;
-        Some(policy::contribution(tracked, *weight, &self.node.services))
+        Some(policy::current_contribution(
+            tracked,
+            *weight,
+            &self.node.services,
+        ))
     }
 
     /// How many of a service's backends count, and how many of them `node` has lost although
     /// another node reaches them. `node` can be this node or a member.
-    pub fn reach(&self, service: &Service, node: MemberId, now: Time) -> Reach {
+    pub fn backend_reach(&self, service: &Service, node: MemberId, now: Time) -> Reach {
         if node == self.node.settings.me {
-            return service.reach();
+            return service.backend_reach();
         }
-        service.reach_of(node, self.node.peers(now))
+        service.backend_reach_of(node, self.node.peers(now))
     }
 
     /// The running nodes that have [lost](Backend::is_lost) a backend: their checks of it keep
     /// failing while another node reaches it. `position` is the backend's index in `service`. This
     /// node can be one of them.
-    pub fn lost_on(&self, service: &Service, position: usize, now: Time) -> Vec<MemberId> {
+    pub fn nodes_that_lost_backend(
+        &self,
+        service: &Service,
+        position: usize,
+        now: Time,
+    ) -> Vec<MemberId> {
         let peers = self.node.peers(now);
         let running = self.members().alive_or_suspect(now).map(|(id, _)| id);
         let mut nodes: Vec<_> = running
-            .filter(|id| peers.has_lost(*id, service, position))
+            .filter(|id| peers.has_member_lost_backend(*id, service, position))
             .collect();
         let own = service.backends().get(position);
         if own.is_some_and(Backend::is_lost) {
@@ -1098,8 +1172,10 @@ impl Core {
 
     /// A snapshot that ranks the running nodes for each VIP, by their advertisements. It shows
     /// which node could take a VIP over, and whether an operator's move is possible.
-    pub fn order(&self, now: Time) -> NodeOrder<'_> {
-        let mut own = self.advertiser.current(&self.node, &self.vips, now);
+    pub fn node_order(&self, now: Time) -> NodeOrder<'_> {
+        let mut own = self
+            .advertiser
+            .current_advertisement(&self.node, &self.vips, now);
         own.vips.sort_unstable_by_key(|vip| vip.vip);
         let others = self
             .members()
@@ -1120,12 +1196,12 @@ impl Core {
 
     /// Whether `node` is this node, or a member that is alive or suspect: it has neither left nor
     /// been silent for long enough to count as dead.
-    pub fn is_present(&self, node: MemberId, now: Time) -> bool {
+    pub fn is_node_running(&self, node: MemberId, now: Time) -> bool {
         node == self.node.settings.me
             || self
                 .members()
                 .get(node)
-                .is_some_and(|member| member.is_present(now))
+                .is_some_and(|member| member.is_alive_or_suspect(now))
     }
 
     /// The nodes that belong to the cluster, as of the last decision.
@@ -1166,7 +1242,7 @@ impl Core {
 
     /// Adapts the configured VIPs for a new guard. Addresses that a reload has added to a VIP, and
     /// that are still acquired separately, become a VIP of their own at the end of the list.
-    pub fn guard_vips(&self, mut vips: Vec<GuardVip>) -> Vec<GuardVip> {
+    pub fn vips_for_new_guard(&self, mut vips: Vec<GuardVip>) -> Vec<GuardVip> {
         let mut additions = Vec::new();
         for vip in &mut vips {
             let added = self
@@ -1180,7 +1256,7 @@ impl Core {
                 .subnets
                 .extract_if(.., |(address, _)| added.contains(address));
             additions.push(GuardVip {
-                id: vip.id.counterpart(),
+                id: vip.id.id_for_added_addresses(),
                 addresses: added.to_vec(),
                 subnets: subnets.collect(),
                 inherited: Inherited::default(),
@@ -1215,7 +1291,7 @@ impl Core {
     pub fn pools(&self) -> Pools {
         let services = self.node.configured_services();
         services
-            .map(|(settings, service)| (settings.id, service.pool(settings)))
+            .map(|(settings, service)| (settings.id, service.build_pool(settings)))
             .collect()
     }
 
@@ -1223,7 +1299,7 @@ impl Core {
     pub fn pool(&self, id: ServiceId) -> Option<Pool> {
         let mut services = self.node.configured_services();
         let (settings, service) = services.find(|(settings, _)| settings.id == id)?;
-        Some(service.pool(settings))
+        Some(service.build_pool(settings))
     }
 
     /// This node's share of each backend's cluster-wide `max_connections`. A share covers the
@@ -1234,7 +1310,7 @@ impl Core {
 
     /// How much of a backend's limit the cluster uses; `None` if the backend has no limit.
     pub fn limit_use(&self, backend: BackendId) -> Option<LimitUse> {
-        self.limits.use_of(self.backend(backend)?.1)
+        self.limits.usage_of(self.backend(backend)?.1)
     }
 
     /// The service with this id.
@@ -1255,8 +1331,8 @@ impl Core {
 
     /// Whether this node knows the target of an operator override: a backend or VIP in its
     /// configuration, or a node in its roster of the cluster's nodes.
-    pub fn has_target(&self, target: &OverrideTarget) -> bool {
-        orphans::has_target(&self.node, &self.vips, target)
+    pub fn has_override_target(&self, target: &OverrideTarget) -> bool {
+        orphans::is_target_known(&self.node, &self.vips, target)
     }
 
     /// The stamps (unique ids) of the operator overrides in force whose backend, VIP or node is
@@ -1274,12 +1350,12 @@ impl Core {
 
     /// How often the core has run the decision for a VIP so far, summed over all VIPs. While the
     /// number stays the same, no VIP has got another holder.
-    pub fn vip_decisions(&self) -> u64 {
+    pub fn vip_decision_count(&self) -> u64 {
         self.agenda.decisions
     }
 
     /// The time between two advertisements of a holder.
-    pub fn interval(&self) -> Duration {
+    pub fn advertisement_interval(&self) -> Duration {
         self.node.timing.interval
     }
 

@@ -77,7 +77,7 @@ struct Retry {
 }
 
 impl Retry {
-    fn postpone(&mut self, (first, longest): (Duration, Duration), now: Time) {
+    fn schedule_with_backoff(&mut self, (first, longest): (Duration, Duration), now: Time) {
         self.pause = (self.pause * 2).clamp(first, longest);
         self.due_at = Some(now + self.pause);
     }
@@ -116,7 +116,8 @@ impl Schedule {
         };
         runs.running = None;
         if has_failed {
-            runs.after_failure.postpone(FAILURE_PAUSES, now);
+            runs.after_failure
+                .schedule_with_backoff(FAILURE_PAUSES, now);
         } else {
             runs.after_failure = Retry::default();
         }
@@ -132,7 +133,7 @@ impl Schedule {
     }
 
     /// Lets failed `notify` commands run again at once, because a reload may have corrected them.
-    pub fn retry_now(&mut self, now: Time) {
+    pub fn retry_failed_commands_now(&mut self, now: Time) {
         for runs in self
             .0
             .values_mut()
@@ -146,13 +147,13 @@ impl Schedule {
     }
 
     /// Whether the `notify` commands of any VIP still run.
-    pub fn is_running(&self) -> bool {
+    pub fn has_running_commands(&self) -> bool {
         self.0.values().any(|runs| runs.running.is_some())
     }
 
     /// The VIPs whose `notify` commands still have to run, each with the cause for that run. An
     /// upgrade passes them to the new daemon.
-    pub fn owed(&self) -> impl Iterator<Item = (VipId, Cause)> {
+    pub fn pending_runs(&self) -> impl Iterator<Item = (VipId, Cause)> {
         let is_owed = |runs: &Runs| {
             runs.fault_at
                 .or(runs.after_failure.due_at)
@@ -187,7 +188,7 @@ impl Schedule {
     }
 
     /// Returns the runs of `notify` that are due without a transition, and counts them as begun.
-    pub fn take_due(&mut self, core: &Core, now: Time) -> Vec<Repetition> {
+    pub fn take_due_repetitions(&mut self, core: &Core, now: Time) -> Vec<Repetition> {
         let notifies = |vip: &VipInstance| vip.has_notify() && !core.node.settings.witness;
         self.0
             .retain(|id, runs| runs.running.is_some() || core.vip(*id).is_some_and(notifies));
@@ -204,14 +205,19 @@ impl Schedule {
                 self.0
                     .entry(vip.id())
                     .or_insert_with(first)
-                    .take_due(vip, core, now)
+                    .take_due_repetition(vip, core, now)
             });
         due.collect()
     }
 }
 
 impl Runs {
-    fn take_due(&mut self, vip: &VipInstance, core: &Core, now: Time) -> Option<Repetition> {
+    fn take_due_repetition(
+        &mut self,
+        vip: &VipInstance,
+        core: &Core,
+        now: Time,
+    ) -> Option<Repetition> {
         let id = vip.id();
         let state = vip.state();
         let first_results_at = core.is_ready().then_some(now + FIRST_RESULTS);
@@ -242,7 +248,7 @@ impl Runs {
         } else if take(&mut self.after_failure.due_at) {
             (self.cause.unwrap_or(Cause::Ready), true)
         } else if self.after_failure.due_at.is_none() && take(&mut self.for_path.due_at) {
-            self.for_path.postpone(PATH_PAUSES, now);
+            self.for_path.schedule_with_backoff(PATH_PAUSES, now);
             (Cause::PathFailed, false)
         } else {
             return None;

@@ -47,12 +47,12 @@ impl Orphans {
     /// Rebuilds the list of the operator overrides whose target this node doesn't have. Call this
     /// after a change of the overrides, the configuration or the roster. A newly listed override
     /// lasts until `earliest_end` at least.
-    pub(super) fn find(&mut self, node: &NodeState, vips: &[VipInstance], earliest_end: Time) {
+    pub(super) fn refresh(&mut self, node: &NodeState, vips: &[VipInstance], earliest_end: Time) {
         self.reported
             .retain(|id, _| node.members.get(*id).is_some());
         let mut before = std::mem::take(&mut self.own);
         for (target, entry) in node.overrides.iter() {
-            if entry.is_tombstone() || has_target(node, vips, target) {
+            if entry.is_tombstone() || is_target_known(node, vips, target) {
                 continue;
             }
             let orphan = before.remove(&entry.stamp).unwrap_or_else(|| Orphan {
@@ -67,7 +67,7 @@ impl Orphans {
 
     /// Returns a tombstone (an entry that ends an override) for each operator override whose target
     /// no node has any more.
-    pub(super) fn find_ends(
+    pub(super) fn tombstones_to_apply(
         &mut self,
         node: &NodeState,
         now: Time,
@@ -88,27 +88,38 @@ impl Orphans {
                     orphan.kept_by.insert(id);
                 }
             }
-            orphan
-                .kept_by
-                .retain(|id| node.roster.get(*id).is_some_and(NodeRecord::is_expected));
-            if orphan.kept_by.is_empty() && now >= orphan.earliest_end && is_larger_side(node, now)
+            orphan.kept_by.retain(|id| {
+                node.roster
+                    .get(*id)
+                    .is_some_and(NodeRecord::is_expected_to_run)
+            });
+            if orphan.kept_by.is_empty()
+                && now >= orphan.earliest_end
+                && is_on_larger_side_of_partition(node, now)
             {
-                ends.push((orphan.target.clone(), orphan.entry.end()));
+                ends.push((orphan.target.clone(), orphan.entry.to_tombstone()));
             }
         }
         ends
     }
 }
 
-fn is_larger_side(node: &NodeState, now: Time) -> bool {
+fn is_on_larger_side_of_partition(node: &NodeState, now: Time) -> bool {
     let running = 1 + node.members.alive_or_suspect(now).count();
-    let silent = node.roster.expected().filter(|record| record.is_dead());
+    let silent = node
+        .roster
+        .nodes_expected_to_run()
+        .filter(|record| record.is_dead());
     running > silent.count()
 }
 
 /// Whether this node knows the target of an operator override: a backend or VIP in its
 /// configuration, or a node in its roster of the cluster's nodes.
-pub(super) fn has_target(node: &NodeState, vips: &[VipInstance], target: &OverrideTarget) -> bool {
+pub(super) fn is_target_known(
+    node: &NodeState,
+    vips: &[VipInstance],
+    target: &OverrideTarget,
+) -> bool {
     let settings = &node.settings;
     let enabled = settings.services.iter().flat_map(|service| {
         service

@@ -50,7 +50,7 @@ const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct PathPlan {
     /// Increases when a path check through a VIP begins to fail on any node. That restarts the
     /// checks of the nodes' own addresses, and discards their results; see [`Way::Node`].
-    round: u64,
+    restart_count: u64,
     /// The path checks through VIPs that failed on any node at the last plan, each as the checked
     /// node and the port.
     failures: BTreeSet<(MemberId, PortId)>,
@@ -67,7 +67,7 @@ pub(super) struct PathPlan {
 
 impl PathPlan {
     /// Plans the path checks for the present holders. Returns `None` if no new plan is due.
-    pub(super) fn update(
+    pub(super) fn replan_if_due(
         &mut self,
         vips: &[VipInstance],
         revision: u64,
@@ -91,7 +91,7 @@ impl PathPlan {
             .map(Abilities::count_closed_ports)
             .sum();
         if !failures.is_subset(&self.failures) {
-            self.round += 1;
+            self.restart_count += 1;
         }
         self.failures = failures;
         self.has_repair = std::mem::replace(&mut self.closed_ports, closed_ports) > closed_ports;
@@ -102,17 +102,17 @@ impl PathPlan {
             has_closed_port: closed_ports > 0 || !self.failures.is_empty(),
             context,
         };
-        let in_rings = planner.in_rings();
-        let to_next_node = planner.to_next_node(self.round, &in_rings);
+        let in_rings = planner.checks_in_rings();
+        let to_next_node = planner.checks_to_next_node(self.restart_count, &in_rings);
         let kinds = [
-            planner.through_vips(),
+            planner.checks_through_vips(),
             in_rings,
             to_next_node,
-            planner.to_backends(),
+            planner.checks_to_backends(),
         ];
         let mut checks: Vec<_> = kinds.into_iter().flat_map(spread_over_time).collect();
         for check in &mut checks {
-            check.listener = planner.listener(&check.path);
+            check.listener = planner.reported_listener_state(&check.path);
         }
         Some(checks)
     }
@@ -134,24 +134,23 @@ fn spread_over_time(checks: Vec<Check>) -> impl Iterator<Item = Check> {
 }
 
 /// The facts about this node's configuration and state that the evaluation of path checks needs.
-pub(super) fn own_role(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
+pub(super) fn own_role_in_path_checks(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
     let own_addresses = [
         Some(context.node.settings.address),
         context.node.paths.host.other_address,
     ];
     let has_ring = vips.iter().any(|vip| vip.settings().is_all_active);
-    let is_measurable = targets(vips, context).any(|(service, settings)| {
-        let mut ports = own_addresses
-            .iter()
-            .flatten()
-            .flat_map(|ip| ports_at_node(*ip, settings_of(service, context), settings, vips));
+    let is_measurable = path_check_targets(vips, context).any(|(service, settings)| {
+        let mut ports = own_addresses.iter().flatten().flat_map(|ip| {
+            checked_ports_at_node(*ip, settings_of_service(service, context), settings, vips)
+        });
         ports.next().is_some() || !settings.is_forwarded && has_ring
     });
     OwnRole {
         me: context.me,
         is_eligible: vips.iter().any(|vip| vip.state() != VipState::Initialize),
         is_measurable,
-        has_forwarded_services: checked_services(context)
+        has_forwarded_services: services_with_path_checks(context)
             .any(|(_, settings)| settings.is_forwarded),
     }
 }
@@ -159,13 +158,16 @@ pub(super) fn own_role(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
 /// The addresses that path checks connect to for a service at a node's own address `ip`. The value
 /// is true if the service listens on that port only at a VIP. A refused connection then shows that
 /// the firewall admits the port, which works only for TCP.
-fn ports_at_node(
+fn checked_ports_at_node(
     ip: IpAddr,
     service: Option<&ServiceSettings>,
     settings: &PathCheckSettings,
     vips: &[VipInstance],
 ) -> BTreeMap<SocketAddr, bool> {
-    let mut ports: BTreeMap<_, _> = settings.at_node(ip).map(|at| (at, false)).collect();
+    let mut ports: BTreeMap<_, _> = settings
+        .addresses_to_check_at_node(ip)
+        .map(|at| (at, false))
+        .collect();
     let has_vip_only = settings
         .listen
         .iter()
@@ -175,7 +177,7 @@ fn ports_at_node(
     };
     let vips = vips.iter().map(VipInstance::settings);
     for vip in vips.filter(|vip| vip.services.contains(&service.id)) {
-        for at in settings.frontends(&vip.addresses) {
+        for at in settings.addresses_to_check_at_vip(&vip.addresses) {
             if at.is_ipv4() == ip.is_ipv4() && settings.is_only_at_vip(at) {
                 ports.insert(SocketAddr::new(ip, at.port()), true);
             }
@@ -184,7 +186,7 @@ fn ports_at_node(
     ports
 }
 
-fn settings_of<'a>(
+fn settings_of_service<'a>(
     service: Option<&Service>,
     context: &Context<'a>,
 ) -> Option<&'a ServiceSettings> {
@@ -209,7 +211,7 @@ impl Planner<'_> {
     /// The state of the listener at the port of a path check, such as missing or with a full accept
     /// queue, as the nodes that the check may reach report it. `None` if they report nothing
     /// unusual.
-    fn listener(&self, path: &Path) -> Option<ListenerState> {
+    fn reported_listener_state(&self, path: &Path) -> Option<ListenerState> {
         let Context { now, members, .. } = *self.context;
         let of_member = |member: &Member| {
             member
@@ -227,7 +229,7 @@ impl Planner<'_> {
                 others.chain(own(path.address)).max()
             }
             Way::Backend { .. } => {
-                let (_, settings) = checked_services(self.context)
+                let (_, settings) = services_with_path_checks(self.context)
                     .find(|(service, _)| Some(service.id()) == path.service)?;
                 own(*settings.listen.first()?)
             }
@@ -235,13 +237,13 @@ impl Planner<'_> {
                 is_only_at_vip: true,
                 ..
             } => return Some(ListenerState::OnlyAtVip),
-            _ => of_member(members.get(path.member()?)?),
+            _ => of_member(members.get(path.checked_member()?)?),
         };
         // A service can have the same port as a local program at another VIP.
         state.filter(|state| path.service.is_none() || *state == ListenerState::Full)
     }
 
-    fn through_vips(&self) -> Vec<Check> {
+    fn checks_through_vips(&self) -> Vec<Check> {
         // While a group moves, the result for some of its VIPs must not count as that of all.
         let mut holders: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for vip in self.vips {
@@ -255,7 +257,7 @@ impl Planner<'_> {
         let mut checks = Vec::new();
         for vip in self.vips {
             if holders
-                .get(&vip.settings().elected_as())
+                .get(&vip.settings().group_leader_or_self())
                 .is_some_and(|holders| holders.len() > 1)
             {
                 continue;
@@ -273,19 +275,19 @@ impl Planner<'_> {
                 .members
                 .get(holder.member)
                 .is_some_and(|holder| holder.advertisement().abilities.is_busy);
-            let is_old_holder = vip.ring().next.is_some() && !is_elsewhere(leader);
-            for (service, settings) in targets([vip], self.context) {
+            let is_old_holder = vip.ring().next.is_some() && !is_remote_vip(leader);
+            for (service, settings) in path_check_targets([vip], self.context) {
                 let backends = forwarded_backends(service, settings);
-                for address in settings.frontends(&vip.settings().addresses) {
-                    let backends = of_same_version(&backends, address.ip());
-                    let source = if is_elsewhere(vip) {
+                for address in settings.addresses_to_check_at_vip(&vip.settings().addresses) {
+                    let backends = filter_by_ip_version(&backends, address.ip());
+                    let source = if is_remote_vip(vip) {
                         Some(Source::Any)
                     } else {
                         // This node still has the VIP's address, so the check has to leave through
                         // the ring. That can't work for a forwarded service: this node's own DNAT
                         // rules would send the check to a backend.
                         if is_old_holder && !settings.is_forwarded {
-                            self.own_source(address, vip.settings().is_routed)
+                            self.source_for_local_address(address, vip.settings().is_routed)
                         } else {
                             None
                         }
@@ -305,7 +307,7 @@ impl Planner<'_> {
                         checks.push(Check {
                             backends,
                             interval,
-                            ..check(way, service, address, source)
+                            ..new_path_check(way, service, address, source)
                         });
                     }
                 }
@@ -331,14 +333,14 @@ impl Planner<'_> {
         }
         let id = vip.holder(self.context)?;
         let holder = members.get(id).filter(|holder| {
-            holder.is_responsive(now) && self.context.node.has_same_file(holder)
+            holder.is_responsive(now) && self.context.node.has_same_config(holder)
         })?;
-        let advertised = holder.advertised(vip.id())?;
+        let advertised = holder.advertised_vip_entry(vip.id())?;
         // A node that still drains the VIP sends its checks to the next node of the ring. So it can
         // check only if that node is the holder.
         let precedes_holder =
             !vip.settings().is_all_active && vip.ring().next == Some(advertised.mac);
-        let is_chosen = (is_elsewhere(vip) || precedes_holder) && self.is_chosen_to_check(vip);
+        let is_chosen = (is_remote_vip(vip) || precedes_holder) && self.is_chosen_to_check(vip);
         is_chosen.then_some(Holder {
             member: id,
             term: advertised.term,
@@ -356,8 +358,8 @@ impl Planner<'_> {
             .filter(|other| !other.vip.in_ring);
         let own = vip.candidate.rank(self.context);
         match vip.candidate.ineligibility {
-            None if !vip.is_hidden() => {
-                able.filter(|other| Rank::of(other) > own).count() < CHECKING_NODES
+            None if !vip.has_hidden_addresses() => {
+                able.filter(|other| Rank::of_member(other) > own).count() < CHECKING_NODES
             }
             None | Some(_) => able.next().is_none(),
         }
@@ -365,7 +367,11 @@ impl Planner<'_> {
 
     /// The source for a path check of an address that this node's kernel has itself. The check has
     /// to be sent out to the router, or to the next node of the ring.
-    fn own_source(&self, address: SocketAddr, through_router: bool) -> Option<Source> {
+    fn source_for_local_address(
+        &self,
+        address: SocketAddr,
+        through_router: bool,
+    ) -> Option<Source> {
         let &(own, has_default_route) = self.host.sources.get(&address.ip())?;
         if through_router {
             has_default_route.then_some(Source::ToRouter(own))
@@ -374,7 +380,7 @@ impl Planner<'_> {
         }
     }
 
-    fn in_rings(&self) -> Vec<Check> {
+    fn checks_in_rings(&self) -> Vec<Check> {
         let mut checks = Vec::new();
         for vip in self.vips {
             let id = vip.id();
@@ -390,19 +396,21 @@ impl Planner<'_> {
                 .into_iter()
                 .chain(is_announced.then_some(Way::Router { vip: id }))
             {
-                for (service, settings) in
-                    targets([vip], self.context).filter(|(_, settings)| !settings.is_forwarded)
+                for (service, settings) in path_check_targets([vip], self.context)
+                    .filter(|(_, settings)| !settings.is_forwarded)
                 {
-                    checks.extend(settings.frontends(&vip.settings().addresses).filter_map(
-                        |address| {
-                            Some(check(
-                                way,
-                                service,
-                                address,
-                                self.own_source(address, Some(way) != next)?,
-                            ))
-                        },
-                    ));
+                    checks.extend(
+                        settings
+                            .addresses_to_check_at_vip(&vip.settings().addresses)
+                            .filter_map(|address| {
+                                Some(new_path_check(
+                                    way,
+                                    service,
+                                    address,
+                                    self.source_for_local_address(address, Some(way) != next)?,
+                                ))
+                            }),
+                    );
                 }
             }
         }
@@ -428,17 +436,17 @@ impl Planner<'_> {
         let other = candidates.find(|other| other.vip.mac == next)?;
         self.context
             .node
-            .has_same_file(other.member)
+            .has_same_config(other.member)
             .then_some(other.id)
     }
 
     /// The path checks of the own addresses of the next eligible node, in the order of the ids.
     /// Ports that the checks `in_rings` already test on the local network are left out.
-    fn to_next_node(&self, restarts: u64, in_rings: &[Check]) -> Vec<Check> {
-        let Some((member, next)) = self.next_by_id() else {
+    fn checks_to_next_node(&self, restarts: u64, in_rings: &[Check]) -> Vec<Check> {
+        let Some((member, next)) = self.next_member_to_check() else {
             return Vec::new();
         };
-        let is_needed = next.advertisement().has_vip_in(VipState::Backup)
+        let is_needed = next.advertisement().has_vip_in_state(VipState::Backup)
             || self.vips.iter().any(|vip| vip.settings().is_all_active)
             || self.has_closed_port;
         let interval = if is_needed {
@@ -462,31 +470,36 @@ impl Planner<'_> {
         // checks of that VIP's ports have to continue, or a closed one would look open and end the
         // node's mark.
         let vips = self.vips.iter().filter(|vip| {
-            next.advertised(vip.id())
+            next.advertised_vip_entry(vip.id())
                 .is_some_and(|vip| vip.ineligibility.is_none())
         });
-        let addresses = [Some(next.address()), self.other_address(next)];
+        let addresses = [Some(next.address()), self.comparable_other_address(next)];
         // Several VIPs can have the same port.
         let mut checks = BTreeMap::new();
-        for (service, settings) in targets(vips, self.context) {
+        for (service, settings) in path_check_targets(vips, self.context) {
             let backends = forwarded_backends(service, settings);
             for (address, is_only_at_vip) in addresses.iter().flatten().flat_map(|ip| {
-                ports_at_node(*ip, settings_of(service, self.context), settings, self.vips)
+                checked_ports_at_node(
+                    *ip,
+                    settings_of_service(service, self.context),
+                    settings,
+                    self.vips,
+                )
             }) {
-                let backends = of_same_version(&backends, address.ip());
+                let backends = filter_by_ip_version(&backends, address.ip());
                 let is_possible = !settings.is_forwarded || can_forward(member, service, &backends);
                 let way = Way::Node {
                     member,
-                    round: restarts,
+                    restart_count: restarts,
                     is_only_at_vip,
                 };
                 let check = Check {
                     backends,
                     interval,
-                    ..check(way, service, address, Source::Any)
+                    ..new_path_check(way, service, address, Source::Any)
                 };
                 if is_possible && !covered.contains(&(check.path.service, address.port())) {
-                    checks.insert(check.path.port(), check);
+                    checks.insert(check.path.port_id(), check);
                 }
             }
         }
@@ -496,52 +509,54 @@ impl Planner<'_> {
     /// A member's own address of the IP version that the cluster's messages don't use, as a further
     /// destination of path checks. `None` unless all eligible nodes have such an address: a node
     /// without one would have fewer closed ports, and so look better.
-    fn other_address(&self, member: &Member) -> Option<IpAddr> {
+    fn comparable_other_address(&self, member: &Member) -> Option<IpAddr> {
         let address = |member: &Member| member.advertisement().extension.other_address;
         let is_comparable = self.host.other_address.is_some()
-            && self.eligible().all(|(_, member)| address(member).is_some());
+            && self
+                .eligible_members()
+                .all(|(_, member)| address(member).is_some());
         if is_comparable { address(member) } else { None }
     }
 
     /// The responsive members that hold, or may hold, at least one VIP.
-    fn eligible(&self) -> impl Iterator<Item = (MemberId, &Member)> {
+    fn eligible_members(&self) -> impl Iterator<Item = (MemberId, &Member)> {
         self.context
             .members
             .responsive(self.context.now)
             .filter(|(_, member)| {
-                member.advertisement().has_vip_in(VipState::Backup)
-                    || member.advertisement().has_vip_in(VipState::Active)
+                member.advertisement().has_vip_in_state(VipState::Backup)
+                    || member.advertisement().has_vip_in_state(VipState::Active)
             })
     }
 
     /// The member whose ports this node checks: the next one by id among those that are eligible
     /// for a VIP.
-    fn next_by_id(&self) -> Option<(MemberId, &Member)> {
+    fn next_member_to_check(&self) -> Option<(MemberId, &Member)> {
         let me = self.context.me;
         self.vips
             .iter()
             .find(|vip| vip.state() != VipState::Initialize)?;
-        self.eligible()
+        self.eligible_members()
             .min_by_key(|(id, _)| id.0.wrapping_sub(me.0))
-            .filter(|(_, next)| self.context.node.has_same_file(next))
+            .filter(|(_, next)| self.context.node.has_same_config(next))
     }
 
-    fn to_backends(&self) -> Vec<Check> {
+    fn checks_to_backends(&self) -> Vec<Check> {
         let mut checks = Vec::new();
         for (service, settings) in
-            checked_services(self.context).filter(|(_, settings)| settings.is_forwarded)
+            services_with_path_checks(self.context).filter(|(_, settings)| settings.is_forwarded)
         {
             let backends = forwarded_backends(Some(service), settings);
             let held = self.vips.iter().filter(|vip| vip.is_holding());
             let sources = held.flat_map(|vip| {
                 settings
-                    .frontends(&vip.settings().addresses)
+                    .addresses_to_check_at_vip(&vip.settings().addresses)
                     .map(|at| (vip.id(), at.ip()))
             });
             for (vip, source) in sources.collect::<BTreeSet<_>>() {
-                let addresses = of_same_version(&backends, source).into_iter();
+                let addresses = filter_by_ip_version(&backends, source).into_iter();
                 checks.extend(addresses.map(|address| {
-                    let check = check(
+                    let check = new_path_check(
                         Way::Backend { vip, source },
                         Some(service),
                         address,
@@ -560,11 +575,11 @@ impl Planner<'_> {
 
 /// Whether this node's own packets to the VIP leave the machine. They do unless its kernel has the
 /// addresses, because the node holds, acquires or still drains the VIP.
-fn is_elsewhere(vip: &VipInstance) -> bool {
-    vip.state() != VipState::Active && !vip.election.is_acquiring() && !vip.is_hidden()
+fn is_remote_vip(vip: &VipInstance) -> bool {
+    vip.state() != VipState::Active && !vip.election.is_acquiring() && !vip.has_hidden_addresses()
 }
 
-fn checked_services<'a>(
+fn services_with_path_checks<'a>(
     context: &Context<'a>,
 ) -> impl Iterator<Item = (&'a Service, &'a PathCheckSettings)> + use<'a> {
     let services = context.node.configured_services();
@@ -573,11 +588,12 @@ fn checked_services<'a>(
 
 /// The settings of all that gets path checks: each checked service, and the `local_ports` of each
 /// of `vips`. For `local_ports` the service is `None`.
-fn targets<'a>(
+fn path_check_targets<'a>(
     vips: impl IntoIterator<Item = &'a VipInstance>,
     context: &Context<'a>,
 ) -> impl Iterator<Item = (Option<&'a Service>, &'a PathCheckSettings)> {
-    let services = checked_services(context).map(|(service, settings)| (Some(service), settings));
+    let services =
+        services_with_path_checks(context).map(|(service, settings)| (Some(service), settings));
     let local = vips
         .into_iter()
         .filter_map(|vip| Some((None, vip.settings().path_check.as_ref()?)));
@@ -588,7 +604,7 @@ fn targets<'a>(
 /// none refuses all clients and reports that itself, so it needs no path check.
 fn can_forward(member: MemberId, service: Option<&Service>, backends: &[SocketAddr]) -> bool {
     !backends.is_empty()
-        && service.is_some_and(|service| service.is_reached_by(member) == Some(true))
+        && service.is_some_and(|service| service.has_backend_up_for(member) == Some(true))
 }
 
 /// The usable backends of a service with `forward = "kernel"`.
@@ -602,12 +618,12 @@ fn forwarded_backends(
     let backends = service.into_iter().flat_map(Service::backends);
     let weighted = backends.filter(|backend| backend.weight() > 0);
     weighted
-        .flat_map(Backend::targets)
+        .flat_map(Backend::weighted_addresses)
         .map(|(address, _)| address)
         .collect()
 }
 
-fn of_same_version(addresses: &BTreeSet<SocketAddr>, other: IpAddr) -> Vec<SocketAddr> {
+fn filter_by_ip_version(addresses: &BTreeSet<SocketAddr>, other: IpAddr) -> Vec<SocketAddr> {
     addresses
         .iter()
         .copied()
@@ -615,7 +631,12 @@ fn of_same_version(addresses: &BTreeSet<SocketAddr>, other: IpAddr) -> Vec<Socke
         .collect()
 }
 
-fn check(way: Way, service: Option<&Service>, address: SocketAddr, source: Source) -> Check {
+fn new_path_check(
+    way: Way,
+    service: Option<&Service>,
+    address: SocketAddr,
+    source: Source,
+) -> Check {
     let path = Path {
         way,
         service: service.map(Service::id),

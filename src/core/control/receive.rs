@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::Core;
-use super::advertise::may_beacon;
+use super::advertise::may_send_beacon;
 use crate::election;
 use crate::event::{Claimant, Output};
 use crate::members::{Member, News, RESPONSIVE_INTERVALS};
@@ -15,7 +15,7 @@ use crate::node::NodeState;
 use crate::vip::VipInstance;
 
 impl Core {
-    pub(super) fn receive(
+    pub(super) fn receive_message(
         &mut self,
         from: MemberId,
         address: IpAddr,
@@ -36,7 +36,7 @@ impl Core {
                 );
             }
             Message::Query => {
-                self.node.roster.record_contact(address, now);
+                self.node.roster.record_possible_node_at(address, now);
                 self.awaiting_reply.insert(from);
             }
             Message::Resignation(resignation) => {
@@ -47,8 +47,8 @@ impl Core {
             Message::Acknowledgement(id) => {
                 let acknowledged = self.outbox.acknowledge(from, id);
                 if let Some(own) = acknowledged.filter(|own| own.successor == Some(from)) {
-                    self.in_election(own.vip, now, |election, _| {
-                        election.successor_acknowledged();
+                    self.with_election(own.vip, now, |election, _| {
+                        election.record_successor_acknowledgement();
                     });
                 }
             }
@@ -56,7 +56,10 @@ impl Core {
                 self.receive_vote_request(from, incarnation, request, now);
             }
             Message::Grant(grant) => self.receive_grant(from, &grant, now),
-            Message::Connections(list) => self.waiting_clients.record(from, incarnation, list, now),
+            Message::Connections(list) => {
+                self.waiting_clients
+                    .store_connection_list(from, incarnation, list, now)
+            }
         }
     }
 
@@ -69,24 +72,27 @@ impl Core {
         arrived_at: Time,
         now: Time,
     ) {
-        let holds = advertisement.has_vip_in(VipState::Active);
+        let holds = advertisement.has_vip_in_state(VipState::Active);
         let known = self.node.members.get(from);
-        let is_returning = known.is_some_and(|member| member.is_returning(arrived_at));
+        let is_returning =
+            known.is_some_and(|member| member.is_returning_after_silence(arrived_at));
         let was_alive = known.is_some_and(|member| member.is_alive(arrived_at));
         // Advertise at once to a new member, instead of letting it wait for an interval.
         self.effects.advertise_now |= known.is_none();
         // The last decision may have counted this member as silent, so decide all VIPs again.
         self.effects.wakes_all_vips |= known.is_some_and(|member| !member.is_alive(now));
         // An outdated advertisement can be a recording, whose nodes and files are long gone.
-        if !known.is_some_and(|member| member.has_advertised(incarnation, advertisement.sequence)) {
-            self.contact_mentioned(&advertisement, now);
+        if !known.is_some_and(|member| {
+            member.has_received_advertisement(incarnation, advertisement.sequence)
+        }) {
+            self.contact_nodes_seen_by_member(&advertisement, now);
             let loads = &advertisement.extension.backend_loads;
             let known = self.node.members.get(from).map(Member::advertisement);
             if known.is_none_or(|known| known.extension.backend_loads != *loads) {
-                self.limits.record_other_reports();
+                self.limits.record_member_loads_changed();
             }
             let generations = &advertisement.extension.file_generations;
-            if self.node.files.learn(generations) {
+            if self.node.files.merge_generations(generations) {
                 self.effects.publish_node_change();
             }
         }
@@ -101,14 +107,15 @@ impl Core {
             Some(News::Member) => self.effects.wakes_all_vips = true,
             Some(News::Vips(vips)) => {
                 for index in vips.iter().filter_map(|vip| self.vip_positions.get(vip)) {
-                    self.agenda.wake(*index, now);
+                    self.agenda.make_vip_due(*index, now);
                 }
             }
         }
         if holds {
-            self.advertiser.join_holder(&self.node, &self.vips, now);
+            self.advertiser
+                .align_with_holder(&self.node, &self.vips, now);
         }
-        if self.compare_vips(from, was_alive, is_returning, now) || is_returning {
+        if self.handle_conflicts_and_claims(from, was_alive, is_returning, now) || is_returning {
             self.awaiting_reply.insert(from);
         }
     }
@@ -116,7 +123,7 @@ impl Core {
     /// Adds the nodes that a member's advertisement lists as recently seen to the recipients of
     /// this node's advertisements. So nodes that start together find each other within one round
     /// trip.
-    fn contact_mentioned(&mut self, advertisement: &Advertisement, now: Time) {
+    fn contact_nodes_seen_by_member(&mut self, advertisement: &Advertisement, now: Time) {
         let NodeState {
             members,
             roster,
@@ -130,7 +137,7 @@ impl Core {
                 && seen.member != settings.me
                 && !members.get(seen.member).is_some_and(is_received)
             {
-                roster.record_contact(seen.address, now);
+                roster.record_possible_node_at(seen.address, now);
             }
         }
     }
@@ -138,7 +145,7 @@ impl Core {
     /// Compares a member's new advertisement with this node's VIPs. Reports a conflict for each VIP
     /// that both hold, and announces the VIPs whose clients may have learned another MAC address.
     /// Returns whether `from` needs this node's advertisement at once.
-    fn compare_vips(
+    fn handle_conflicts_and_claims(
         &mut self,
         from: MemberId,
         was_alive: bool,
@@ -165,7 +172,7 @@ impl Core {
                     vip: vip.id(),
                     by: Claimant::Member(from),
                 });
-                vip.announce(false);
+                vip.request_announcement(false);
                 needs_reply |= !was_alive;
             } else if is_returning
                 && theirs
@@ -175,21 +182,24 @@ impl Core {
                 // The member returns from a network split, and clients on its side may have lost
                 // the way to this holder. So announce the VIP, unless the member knows another
                 // holder: that conflict has to be decided first.
-                vip.announce(false);
+                vip.request_announcement(false);
             }
             // Reply at once to a claim for a VIP that has a holder. The claim ends as soon as its
             // sender learns of that (R5 of `PROTOCOL.md`).
             needs_reply |= theirs.claims
-                && (vip.is_holding() || election::holder(members, vip.id(), now).is_some());
+                && (vip.is_holding()
+                    || election::best_living_holder(members, vip.id(), now).is_some());
         }
         needs_reply
     }
 
     /// Sends a unicast advertisement to each member that waits for one, for example after a query.
     /// Queries that have arrived together need only one reply.
-    pub(super) fn send_replies(&mut self, now: Time) {
+    pub(super) fn send_requested_advertisements(&mut self, now: Time) {
         for to in std::mem::take(&mut self.awaiting_reply) {
-            let advertisement = self.advertiser.unicast(&mut self.node, &self.vips, now);
+            let advertisement = self
+                .advertiser
+                .next_unicast(&mut self.node, &self.vips, now);
             self.effects.push(Output::Send {
                 to,
                 message: Message::Advertisement(advertisement),
@@ -210,7 +220,9 @@ impl Core {
         // first copy, but has the daemon's later advertisement.
         let Resignation { vip, term, .. } = resignation;
         let members = &mut self.node.members;
-        if !members.has_resigned(of, vip, term) && !members.has_advertised_end(of, vip, term) {
+        if !members.has_resigned(of, vip, term)
+            && !members.has_advertised_end_of_term(of, vip, term)
+        {
             members.confirm_dead(of);
         }
         self.receive_resignation(of, resignation, now);
@@ -238,12 +250,12 @@ impl Core {
         let is_current = self.node.members.record_resignation(from, id, term);
         self.with_vip(id, now, |vip, context| {
             if is_new && is_current {
-                vip.in_election(context, |election, situation| {
-                    election.member_resigned(from, successor, situation);
+                vip.run_election_step(context, |election, situation| {
+                    election.handle_member_resignation(from, successor, situation);
                 });
                 // If this node holds the VIP, there were two holders. Announce it again, because
                 // clients may still send to the one that has resigned.
-                vip.announce(true);
+                vip.request_announcement(true);
             }
         });
     }
@@ -265,14 +277,16 @@ impl Core {
         let Some(quorum) = &mut self.node.quorum else {
             return;
         };
-        let Some(request) = quorum.next_request(now, advertises) else {
+        let Some(request) = quorum.take_due_vote_request(now, advertises) else {
             return;
         };
         // Votes are given back to all members, even those that seem dead. If this node merely
         // receives nothing, they may still have promised it their votes.
         let returns_votes = !request.unused.is_empty();
         let members = self.node.members.iter();
-        for (to, _) in members.filter(|(_, member)| returns_votes || member.is_present(now)) {
+        for (to, _) in
+            members.filter(|(_, member)| returns_votes || member.is_alive_or_suspect(now))
+        {
             self.effects.push(Output::Send {
                 to,
                 message: Message::VoteRequest(request.clone()),
@@ -293,7 +307,7 @@ impl Core {
         let Some(quorum) = &mut self.node.quorum else {
             return;
         };
-        if let Some(grant) = quorum.answer_request(from, incarnation, &request, now) {
+        if let Some(grant) = quorum.answer_vote_request(from, incarnation, &request, now) {
             self.effects.push(Output::Send {
                 to: from,
                 message: Message::Grant(grant),
@@ -308,17 +322,17 @@ impl Core {
         // The member's resignation can arrive before its last vote request.
         let has_resigned = members.has_resigned(member, vip, term);
         let claims = members
-            .advertised(member, vip)
+            .advertised_vip_entry(member, vip)
             .is_some_and(|vip| vip.claims);
         let is_outranked = |own: &VipInstance| {
-            let situation = own.situation(&self.node.context(now));
-            situation.prefers_other_claim_to(member, own.election.claims())
+            let situation = own.election_situation(&self.node.context(now));
+            situation.prefers_other_claim_to(member, own.election.advertises_claim())
         };
         !(has_resigned || claims && self.vip(vip).is_some_and(is_outranked))
     }
 
     fn receive_grant(&mut self, from: MemberId, grant: &Grant, now: Time) {
-        let could_beacon = may_beacon(&self.node, &self.vips, now);
+        let could_beacon = may_send_beacon(&self.node, &self.vips, now);
         if let Some(quorum) = &mut self.node.quorum {
             quorum.record_grant(from, grant, now);
             // A vote that names other lists of voters can count for less than the vote that it
@@ -327,6 +341,6 @@ impl Core {
         }
         // If missing grants have prevented a beacon, and this grant allows it, send it at once,
         // before the fence closes.
-        self.effects.advertise_now |= !could_beacon && may_beacon(&self.node, &self.vips, now);
+        self.effects.advertise_now |= !could_beacon && may_send_beacon(&self.node, &self.vips, now);
     }
 }

@@ -107,7 +107,10 @@ impl Round {
             }
             let step;
             (step, self.phase) = match self.phase {
-                Phase::Wake => (self.wake(core, supervisor, now), Phase::ReadGuard),
+                Phase::Wake => (
+                    self.begin_and_detect_pause(core, supervisor, now),
+                    Phase::ReadGuard,
+                ),
                 Phase::ReadGuard => (Some(RoundStep::ReadGuard), Phase::ReadPeers),
                 Phase::ReadPeers => (Some(RoundStep::ReadPeers), Phase::ReadOthers),
                 Phase::ReadOthers => (Some(RoundStep::ReadOthers), Phase::Decide),
@@ -120,9 +123,9 @@ impl Round {
                     Some(action) => (Some(RoundStep::Guard(action)), Phase::SendOrders),
                     None => (Some(RoundStep::Report), Phase::Stop),
                 },
-                Phase::Stop => match self.continue_stop(core, has_left_gossip, now) {
+                Phase::Stop => match self.next_shutdown_step(core, has_left_gossip, now) {
                     Some(step) => (Some(step), Phase::Stop),
-                    None => (Some(self.sleep(core, supervisor, now)), Phase::Wake),
+                    None => (Some(self.plan_sleep(core, supervisor, now)), Phase::Wake),
                 },
             };
             if let Some(step) = step {
@@ -135,21 +138,22 @@ impl Round {
     /// too late. The election is safe without detecting a pause. But the guard may have paused too,
     /// and needs more time to reply, and the other nodes may have changed the ring in which they
     /// pass packets on.
-    fn wake(
+    fn begin_and_detect_pause(
         &mut self,
         core: &mut Core,
         supervisor: &mut Supervisor,
         now: Time,
     ) -> Option<RoundStep> {
         self.woke_at = now;
-        let shortest = (core.interval() / 2).clamp(*SHORTEST_PAUSE.start(), *SHORTEST_PAUSE.end());
+        let shortest = (core.advertisement_interval() / 2)
+            .clamp(*SHORTEST_PAUSE.start(), *SHORTEST_PAUSE.end());
         let late = Some(now.since(self.deadline?)).filter(|late| *late > shortest)?;
         supervisor.extend_answer_time(now);
         core.record(Input::Paused(late), now);
         Some(RoundStep::Paused(late))
     }
 
-    fn sleep(&mut self, core: &Core, supervisor: &Supervisor, now: Time) -> RoundStep {
+    fn plan_sleep(&mut self, core: &Core, supervisor: &Supervisor, now: Time) -> RoundStep {
         let deadline = supervisor
             .next_deadline()
             .into_iter()
@@ -160,14 +164,14 @@ impl Round {
     /// The next step of a node that is stopping, if one is due. It leaves gossip only after it has
     /// handed over its VIPs and their connections have drained, because the new holders pass
     /// packets only to a member.
-    fn continue_stop(
+    fn next_shutdown_step(
         &mut self,
         core: &Core,
         has_left_gossip: bool,
         now: Time,
     ) -> Option<RoundStep> {
         let since = core.node.stop?.since;
-        if core.vips().iter().any(VipInstance::is_hidden) {
+        if core.vips().iter().any(VipInstance::has_hidden_addresses) {
             self.exit_at = Some(now + STOP_TIMEOUT);
             let is_due = now.since(since) > ARP_CONVERGENCE
                 && !std::mem::replace(&mut self.has_closed_listeners, true);

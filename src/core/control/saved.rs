@@ -46,9 +46,9 @@ impl Core {
     /// acquiring nor releasing a VIP, and a future witness holds none.
     pub fn can_save(&self, now: Time) -> bool {
         let is_inherited = |until| now < until && !self.node.becomes_witness;
-        self.vips
-            .iter()
-            .all(|vip| vip.is_at_rest() && vip.hold_until().is_none_or(is_inherited))
+        self.vips.iter().all(|vip| {
+            vip.has_no_pending_guard_order() && vip.hold_expires_at().is_none_or(is_inherited)
+        })
     }
 
     /// Returns the state that the new daemon of an upgrade continues from. Also sends an
@@ -56,7 +56,7 @@ impl Core {
     /// time as possible.
     pub fn save(&mut self, now: Time) -> SavedState {
         self.effects.advertise_now = true;
-        self.advertiser.update(
+        self.advertiser.advertise_and_renew_if_due(
             &mut self.node,
             &self.vips,
             &mut self.limits,
@@ -69,8 +69,8 @@ impl Core {
             broadcast_sequence: self.advertiser.broadcast_sequence,
             last_resignation: self.outbox.last_id,
             removed_term: self.removed_term,
-            fence_opened_at: self.node.fence_closes_at - self.node.timing.fence(),
-            losses: self.node.members.save_losses(),
+            fence_opened_at: self.node.fence_closes_at - self.node.timing.fence_open_time(),
+            losses: self.node.members.export_packet_loss_history(),
             roster: self.node.roster.clone(),
             readiness: self.node.readiness.clone(),
             files: self.node.files.clone(),
@@ -91,9 +91,11 @@ impl Core {
     pub fn restore(&mut self, state: &SavedState, inputs: Vec<(Input, Time)>, now: Time) {
         let mut state = state.clone();
         self.node.files = state.files;
-        self.node.files.record_own(self.node.settings.config);
+        self.node.files.record_own_config(self.node.settings.config);
         self.node.roster = state.roster;
-        self.node.roster.reload(&self.node.settings);
+        self.node
+            .roster
+            .reload_configured_nodes(&self.node.settings);
         for (input, at) in inputs {
             self.record(input, at);
         }
@@ -107,8 +109,8 @@ impl Core {
         self.outbox.last_id = state.last_resignation;
         let node = &mut self.node;
         node.sequence = state.sequence;
-        node.fence_closes_at = state.fence_opened_at + node.timing.fence();
-        node.members.restore_losses(&state.losses);
+        node.fence_closes_at = state.fence_opened_at + node.timing.fence_open_time();
+        node.members.restore_packet_loss_history(&state.losses);
         node.readiness = state.readiness;
         node.readiness
             .reload(node.settings.expected_peers, node.timing);
@@ -131,13 +133,13 @@ impl Core {
             for vip in &mut self.vips {
                 match state.vips.remove(&vip.id()) {
                     Some(saved) => vip.restore(saved, now),
-                    None => vip.election = Election::after_term(state.removed_term),
+                    None => vip.election = Election::starting_after_term(state.removed_term),
                 }
             }
         }
         let removed_terms = state.vips.values().map(SavedVip::term);
         self.removed_term = removed_terms.fold(state.removed_term, u32::max);
-        self.retire_votes();
+        self.retire_votes_of_removed_addresses();
         self.apply_overrides_at = Some(Time::ZERO);
         self.effects.push(Output::PoolsChanged);
         // Decide once, so that the new daemon's status has each VIP's eligibility before the first

@@ -129,20 +129,23 @@ impl Supervisor {
             self.idle = Idle::AskedAt(now);
         }
         if std::mem::take(&mut self.has_unsent_orders) {
-            self.answer_due.get_or_insert(now + self.timeout());
+            self.answer_due
+                .get_or_insert(now + self.current_answer_timeout());
         }
     }
 
     /// Gives the guard more time for its answer: the daemon has paused, and so the guard may have
     /// paused, too.
     pub fn extend_answer_time(&mut self, now: Time) {
-        self.answer_due = self.answer_due.map(|due| due.max(now + self.timeout()));
+        self.answer_due = self
+            .answer_due
+            .map(|due| due.max(now + self.current_answer_timeout()));
         if let Idle::AskedAt(at) = &mut self.idle {
             *at = now;
         }
     }
 
-    fn timeout(&self) -> Duration {
+    fn current_answer_timeout(&self) -> Duration {
         match self.state {
             // A starting guard gets more time. If it is slow because the machine is busy, its
             // replacement would be no faster.
@@ -163,7 +166,7 @@ impl Supervisor {
                 .handle_vip_report(*vip, report.clone(), core)
                 .into_iter()
                 .collect(),
-            Report::Started => self.handle_start(core),
+            Report::Started => self.handle_guard_started(core),
             Report::Connections(list) => vec![Input::ConnectionsListed(list.clone())],
             Report::FenceInstalled => vec![Input::FenceInstalled],
             Report::Rejected(Part::Ring, reason) => vec![Input::RingRefused(reason.is_some())],
@@ -172,7 +175,7 @@ impl Supervisor {
     }
 
     fn handle_vip_report(&mut self, vip: VipId, report: VipReport, core: &Core) -> Option<Input> {
-        if let Some(own) = core.vip(vip.counterpart()) {
+        if let Some(own) = core.vip(vip.id_for_added_addresses()) {
             let vip = own.id();
             return Some(Input::Addition { vip, report });
         }
@@ -222,7 +225,7 @@ impl Supervisor {
 
     /// Handles a new guard's report that it has started. It has removed all addresses that it did
     /// not inherit, so those VIPs are reported as lost.
-    fn handle_start(&mut self, core: &Core) -> Vec<Input> {
+    fn handle_guard_started(&mut self, core: &Core) -> Vec<Input> {
         let State::Starting { inherited } = &self.state else {
             return Vec::new();
         };
@@ -244,7 +247,7 @@ impl Supervisor {
     /// Records that the guard process has ended, and schedules the next one. That starts at once,
     /// unless the lost guard was itself a replacement that had just started. Then it starts after
     /// `RESTART_INTERVAL`.
-    pub fn lose(&mut self, now: Time) {
+    pub fn record_guard_lost(&mut self, now: Time) {
         let at_once = self
             .restarted_at
             .is_none_or(|at| now.since(at) >= RESTART_INTERVAL);
@@ -265,15 +268,15 @@ impl Supervisor {
 
     /// Prepares the first guard of the new daemon after an upgrade. That guard inherits the holds
     /// of the old daemon's guard.
-    pub fn take_over(&mut self, core: &Core, now: Time) {
+    pub fn take_over_after_upgrade(&mut self, core: &Core, now: Time) {
         self.present = core
             .vips()
             .iter()
-            .filter(|vip| vip.hold_until().is_some())
+            .filter(|vip| vip.hold_expires_at().is_some())
             .map(VipInstance::id)
             .collect();
         self.is_outdated = true;
-        self.lose(now);
+        self.record_guard_lost(now);
     }
 
     /// What the daemon has to do with its guard now. The caller has handled all reports that had
@@ -285,12 +288,12 @@ impl Supervisor {
         now: Time,
     ) -> Option<SupervisorAction> {
         self.is_outdated |= std::mem::take(&mut core.needs_new_guard);
-        if self.is_at_rest()
+        if self.is_guard_up_to_date()
             && let Some(quorum) = &mut core.node.quorum
         {
             // The running guard has the current configuration, so it has removed the addresses that
             // a reload has dropped. Their votes can be given back.
-            quorum.return_retired_votes();
+            quorum.give_back_retired_votes();
         }
         if core.node.guard_runs && !matches!(self.state, State::Running) {
             core.record(Input::GuardRuns(false), now);
@@ -312,24 +315,24 @@ impl Supervisor {
                 Some(SupervisorAction::Start(vips))
             }
             _ if self.answer_due.is_some_and(|due| read_at >= due) => {
-                self.lose(now);
+                self.record_guard_lost(now);
                 Some(SupervisorAction::KillHung)
             }
             // Replace an outdated guard only when it runs. One that is starting first has to renew
             // the addresses' lifetimes, or they would expire during a fast series of reloads.
             State::Running if self.is_outdated => {
                 self.restarted_at = None;
-                self.lose(now);
+                self.record_guard_lost(now);
                 Some(SupervisorAction::KillOutdated)
             }
-            State::Running => self.watch_idle(read_at, now),
+            State::Running => self.check_idle_guard(read_at, now),
             State::Missing { .. } | State::Starting { .. } => None,
         }
     }
 
     /// Asks a silent guard for a heartbeat, and has it killed if none comes. This needs no
     /// deadline, because the control loop wakes often enough anyway.
-    fn watch_idle(&mut self, read_at: Time, now: Time) -> Option<SupervisorAction> {
+    fn check_idle_guard(&mut self, read_at: Time, now: Time) -> Option<SupervisorAction> {
         match self.idle {
             Idle::Reported => self.idle = Idle::SilentSince(now),
             Idle::SilentSince(since) if now.since(since) >= IDLE_TIME => {
@@ -337,7 +340,7 @@ impl Supervisor {
                 return Some(SupervisorAction::Ask);
             }
             Idle::AskedAt(at) if read_at.since(at) >= self.answer_timeout.max(IDLE_TIMEOUT) => {
-                self.lose(now);
+                self.record_guard_lost(now);
                 return Some(SupervisorAction::KillHung);
             }
             Idle::SilentSince(_) | Idle::Asking | Idle::AskedAt(_) => {}
@@ -355,18 +358,18 @@ impl Supervisor {
     }
 
     /// Whether a guard runs with the current configuration.
-    pub fn is_at_rest(&self) -> bool {
+    pub fn is_guard_up_to_date(&self) -> bool {
         matches!(self.state, State::Running) && !self.is_outdated
     }
 
     /// Whether the latest guard has replaced one that had died or hung.
-    pub fn has_restarted(&self) -> bool {
+    pub fn has_replaced_failed_guard(&self) -> bool {
         self.restarted_at.is_some()
     }
 
     /// Whether the guard has reported that it holds the addresses of a VIP, and has not reported
     /// their release or loss since.
-    pub fn is_present(&self, vip: VipId) -> bool {
+    pub fn has_addresses_of(&self, vip: VipId) -> bool {
         self.present.contains(&vip)
     }
 }
@@ -383,7 +386,7 @@ fn inherited_vips(
         let held = core
             .vips()
             .iter()
-            .filter(|vip| vip.hold_until().is_some_and(|end| end < until));
+            .filter(|vip| vip.hold_expires_at().is_some_and(|end| end < until));
         let renewals: Vec<Input> = held
             .map(|vip| Input::Held {
                 vip: vip.id(),
@@ -395,7 +398,7 @@ fn inherited_vips(
         }
     }
     let vips = core.vips().iter().map(|vip| {
-        let until = vip.hold_until().filter(|until| now < *until);
+        let until = vip.hold_expires_at().filter(|until| now < *until);
         let hold = until.map(|until| InheritedHold {
             until,
             fence_closes_at: core.node.fence_closes_at,
@@ -407,7 +410,7 @@ fn inherited_vips(
             vip.id(),
             Inherited {
                 hold,
-                is_hidden: vip.is_hidden(),
+                is_hidden: vip.has_hidden_addresses(),
                 ring,
                 peer: vip.ring_view.peer,
                 routed_until,

@@ -171,10 +171,10 @@ impl TestNode {
     /// all answers that arrive together.
     fn carry_out_outputs(&mut self) {
         let outputs: Vec<Output> = std::iter::from_fn(|| self.core.poll_output()).collect();
-        let answers: Vec<Input> = outputs.iter().filter_map(ideal_answer).collect();
+        let answers: Vec<Input> = outputs.iter().filter_map(ideal_guard_reply).collect();
         let is_advertisement = |output: &Output| matches!(output, Output::Advertise(_));
         if outputs.iter().any(is_advertisement) {
-            self.has_sent_beacon = self.core.take_beacon(self.now);
+            self.has_sent_beacon = self.core.confirm_beacon(self.now);
         }
         self.outputs.extend(outputs);
         if !answers.is_empty() {
@@ -284,7 +284,7 @@ fn backends_keep_their_health_and_new_ones_are_unknown() {
         node.verdicts(),
         [Verdict::Unknown, Verdict::Up, Verdict::Down]
     );
-    assert!(node.core.is_ready(), "a complete round stays complete");
+    assert!(node.core.is_ready(), "a complete sweep stays complete");
     assert!(node.has_kept_vip());
     node.check_backend("web3", true);
     assert_eq!(node.verdicts()[0], Verdict::Up);
@@ -352,7 +352,7 @@ fn an_incomplete_sweep_waits_for_new_backends_too() {
     };
     core.handle(checked, Time::ZERO);
     core.reload(settings(101, &["web1", "web3"], &[]), Time::ZERO);
-    assert!(!core.services()[0].is_round_complete());
+    assert!(!core.services()[0].is_sweep_complete());
 }
 
 #[test]
@@ -502,7 +502,7 @@ fn operator_overrides_still_apply_after_a_reload_also_to_new_names() {
     let states: Vec<_> = node.core.services()[0]
         .backends()
         .iter()
-        .map(Backend::admin)
+        .map(Backend::admin_state)
         .collect();
     assert_eq!(states, [AdminState::Drain; 2]);
 }
@@ -771,7 +771,7 @@ fn holder_of(vips: u32) -> TestNode {
 fn the_instructions_for_a_renewed_hold_do_not_grow_with_the_number_of_vips() {
     let work = |vips| {
         let mut node = holder_of(vips);
-        let until = node.core.vips()[0].hold_until().unwrap();
+        let until = node.core.vips()[0].hold_expires_at().unwrap();
         counted(&mut node, vec![Input::Held { vip: VIP, until }; 8]);
     };
     let Some([few, many]) = count_instructions("for_a_renewed_hold", [1, 250], work) else {
@@ -833,10 +833,10 @@ fn an_advertisement_decides_the_vips_that_have_changed_and_a_tick_those_that_are
     let mut node = holder_of(250);
     // Lets an interval pass, and returns the number of decisions about VIPs.
     let mut interval = |raised| {
-        let before = node.core.vip_decisions();
+        let before = node.core.vip_decision_count();
         node.handle(advertisement_of_backup(&node, raised));
         node.run_for(Duration::from_millis(100));
-        node.core.vip_decisions() - before
+        node.core.vip_decision_count() - before
     };
     // The first advertisement of a new member makes the core decide all VIPs. After that, each one
     // is decided once a second.
@@ -879,7 +879,11 @@ fn a_holder_in_a_ring_sends_no_beacon_after_a_pause_in_which_its_fence_has_close
     let mut node = holder_in_ring();
     let decided_at = node.now + Duration::from_millis(100);
     node.core.decide(decided_at);
-    assert!(!node.core.take_beacon(decided_at + Duration::from_secs(1)));
+    assert!(
+        !node
+            .core
+            .confirm_beacon(decided_at + Duration::from_secs(1))
+    );
 }
 
 #[test]

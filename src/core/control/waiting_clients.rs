@@ -71,7 +71,7 @@ struct StoredList {
 impl WaitingClients {
     /// Stores a list of TCP connections that a member has sent. If this node has too many lists of
     /// that member, the oldest one is dropped.
-    pub(super) fn record(
+    pub(super) fn store_connection_list(
         &mut self,
         from: MemberId,
         incarnation: Incarnation,
@@ -111,7 +111,7 @@ impl WaitingClients {
     /// Returns the connections of dead nodes whose clients get a SYN-ACK now, to provoke a reset,
     /// and counts that attempt. `resets` returns whether this node holds a VIP, and its kernel
     /// answers the packets of unknown connections with a reset.
-    pub(super) fn take_due(
+    pub(super) fn take_clients_to_reset(
         &mut self,
         members: &Members,
         resets: impl Fn(VipId) -> bool,
@@ -193,7 +193,8 @@ mod tests {
                 connections: vec![connection; length],
             };
             self.advertise();
-            self.clients.record(PEER, self.incarnation, list, self.now);
+            self.clients
+                .store_connection_list(PEER, self.incarnation, list, self.now);
         }
 
         fn advertise(&mut self) {
@@ -218,9 +219,11 @@ mod tests {
             let end = self.now + time;
             let mut sent = Vec::new();
             while self.now < end {
-                let due = self
-                    .clients
-                    .take_due(&self.members, |_| !self.is_in_doubt, self.now);
+                let due = self.clients.take_clients_to_reset(
+                    &self.members,
+                    |_| !self.is_in_doubt,
+                    self.now,
+                );
                 sent.extend(due.iter().map(|list| list.vip.0));
                 self.now = self.now + STEP;
                 if peer_advertises {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::guard::count_recent;
+use crate::guard::record_and_count_recent;
 use crate::model::Time;
 
 /// A process counts as hung after this time without a heartbeat, unless `hang_timeout` is longer.
@@ -27,14 +27,14 @@ pub struct Watch {
 impl Watch {
     /// Restarts the timeout. Call this when the process has started or has sent something, and
     /// after a pause of the daemon, in which it could not have noticed a heartbeat.
-    pub fn reset(&mut self, now: Time) {
+    pub fn restart_timeout(&mut self, now: Time) {
         self.silent_since = now;
     }
 
     /// Returns whether the watched process has been silent for too long. If so, the watchdog
     /// records a replacement, which gives the next process more time. `connections` is the number
     /// of connections that the process has last reported.
-    pub fn take_hung(&mut self, hang_timeout: Duration, connections: u64, now: Time) -> bool {
+    pub fn detect_hang(&mut self, hang_timeout: Duration, connections: u64, now: Time) -> bool {
         let work = (TIME_PER_CONNECTION * u32::try_from(connections).unwrap_or(u32::MAX))
             .min(LONGEST_WORK);
         let replacements = self
@@ -45,7 +45,7 @@ impl Watch {
         let is_hung = now.since(self.silent_since)
             >= SILENCE.max(hang_timeout) * (1 << replacements.min(MAX_DOUBLINGS)) + work;
         if is_hung {
-            count_recent(&mut self.replaced_at, MEMORY, now);
+            record_and_count_recent(&mut self.replaced_at, MEMORY, now);
         }
         is_hung
     }
@@ -59,8 +59,9 @@ mod tests {
     fn a_process_with_many_connections_may_be_silent_for_longer() {
         let hung_at = [0, 10_000, u64::MAX].map(|connections| {
             let at = |second| Time::ZERO + Duration::from_secs(second);
-            (0..100)
-                .find(|second| Watch::default().take_hung(Duration::ZERO, connections, at(*second)))
+            (0..100).find(|second| {
+                Watch::default().detect_hang(Duration::ZERO, connections, at(*second))
+            })
         });
         assert_eq!(hung_at, [Some(4), Some(24), Some(64)]);
     }
@@ -70,9 +71,9 @@ mod tests {
         let mut watch = Watch::default();
         let replaced = (0..200).filter(|second| {
             let now = Time::ZERO + Duration::from_secs(*second);
-            let is_hung = watch.take_hung(Duration::from_secs(2), 0, now);
+            let is_hung = watch.detect_hang(Duration::from_secs(2), 0, now);
             if is_hung {
-                watch.reset(now);
+                watch.restart_timeout(now);
             }
             is_hung
         });

@@ -23,7 +23,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use self::rank::Rank;
-pub(crate) use self::rank::holder;
+pub(crate) use self::rank::best_living_holder;
 pub(crate) use self::resignations::Outbox;
 pub(crate) use self::situation::{Own, Situation};
 
@@ -145,7 +145,7 @@ impl Election {
     /// Creates the election of a new VIP, whose first hold on this node gets a term (number) above
     /// `term`. So a late resignation from a removed VIP with the same id can't end it (R24 of
     /// `PROTOCOL.md`).
-    pub(crate) fn after_term(term: u32) -> Self {
+    pub(crate) fn starting_after_term(term: u32) -> Self {
         Self {
             term,
             ..Self::default()
@@ -158,36 +158,36 @@ impl Election {
         let now = situation.now;
         // Follow the highest term that any member advertises, except during an own hold, whose term
         // must not change.
-        if self.intent() != Intent::Hold {
+        if self.vote_intent() != Intent::Hold {
             self.term = self.term.max(situation.members.highest_term(situation.vip));
         }
-        if self.public_state() != VipState::Active {
-            self.last_holder = situation.holder().or(self.last_holder);
+        if self.vrrp_state() != VipState::Active {
+            self.last_holder = situation.living_holder().or(self.last_holder);
         }
         self.deadline = None;
         match (std::mem::take(&mut self.state), situation.own.ineligibility) {
             (Initialize, Some(_)) => {}
             (Initialize, None) => {
-                self.state = self.seek(None, None, situation);
-                self.report(VipState::Initialize, Cause::Ready, None, situation);
+                self.state = self.wait_or_claim(None, None, situation);
+                self.report_transition(VipState::Initialize, Cause::Ready, None, situation);
             }
             (Backup(_) | Claiming(..), Some(cause)) => {
-                self.report(VipState::Backup, cause, None, situation);
+                self.report_transition(VipState::Backup, cause, None, situation);
             }
-            (Backup(vacancy), None) => self.state = self.seek(vacancy, None, situation),
+            (Backup(vacancy), None) => self.state = self.wait_or_claim(vacancy, None, situation),
             (Claiming(vacancy, attempt), None) => {
-                self.state = self.seek(Some(vacancy), Some(attempt), situation);
+                self.state = self.wait_or_claim(Some(vacancy), Some(attempt), situation);
             }
             // The guard hasn't confirmed the order in time. It may still have added the addresses,
             // so withdraw the claim only when the fence has surely closed (R7 of `PROTOCOL.md`).
-            (Acquiring { until, .. }, _) if now >= until + FENCE_MARGIN => self.fail(now),
+            (Acquiring { until, .. }, _) if now >= until + FENCE_MARGIN => self.fail_attempt(now),
             (state @ Acquiring { until, .. }, _) => {
                 self.state = state;
-                self.wake_at(until + FENCE_MARGIN);
+                self.schedule_update_at(until + FENCE_MARGIN);
             }
             (state @ Holding { since, until }, _) => {
                 self.state = state;
-                self.check_hold(since, until, situation);
+                self.release_if_expired_or_in_conflict(since, until, situation);
             }
             (
                 Releasing {
@@ -201,14 +201,14 @@ impl Election {
             }
             (state @ Releasing { ordered_at, .. }, _) => {
                 self.state = state;
-                self.wake_at(ordered_at + GUARD_ANSWER);
+                self.schedule_update_at(ordered_at + GUARD_ANSWER);
             }
         }
     }
 
     /// The next state of an eligible node that hasn't ordered a hold: it waits as a backup, or
     /// begins or continues an attempt to acquire the VIP.
-    fn seek(
+    fn wait_or_claim(
         &mut self,
         vacancy: Option<Vacancy>,
         attempt: Option<Attempt>,
@@ -216,13 +216,13 @@ impl Election {
     ) -> State {
         // A node doesn't claim while it receives a holder (R5 of `PROTOCOL.md`). That needs no
         // deadline: the core decides again when a member falls silent.
-        if situation.holder().is_some() {
+        if situation.living_holder().is_some() {
             self.unacknowledged = None;
             self.has_failed = false;
             return Backup(None);
         }
         if let Some(until) = situation.silent_holder_awaited_until() {
-            self.wake_at(until);
+            self.schedule_update_at(until);
             return Backup(None);
         }
         // Wait while another member receives a holder, or while another node claims the VIP (R5 and
@@ -230,40 +230,40 @@ impl Election {
         let goes_first = |rank| attempt.is_none() || rank > situation.own.rank;
         let claimed_until = || situation.waits_for_claims_until(goes_first);
         if let Some(until) = situation.holder_reported_until().or_else(claimed_until) {
-            self.wake_at(until);
+            self.schedule_update_at(until);
             return Backup(None);
         }
         let mut vacancy =
             vacancy.unwrap_or_else(|| Vacancy::after_silence(self.last_holder, situation));
         if !situation.may_claim()
-            || !vacancy.is_left_to(situation.me) && situation.is_better_node_probing()
+            || !vacancy.has_successor(situation.me) && situation.is_better_node_probing()
         {
-            vacancy.postpone(situation.now);
+            vacancy.restart_claim_slots(situation.now);
             return Backup(Some(vacancy));
         }
-        let free_at = vacancy.free_at(self.last_holder.is_some(), situation);
+        let free_at = vacancy.earliest_claim_time(self.last_holder.is_some(), situation);
         let begins_at = if attempt.is_some() {
             free_at
         } else {
             let left_until = self
                 .unacknowledged
                 .and_then(|(id, at)| situation.left_to_successor_until(id, at));
-            let mut slot_at = vacancy.slot_begins_at(free_at, situation);
+            let mut slot_at = vacancy.own_claim_slot_begins_at(free_at, situation);
             if self.has_failed {
-                slot_at = slot_at + situation.time_for_other_candidates();
+                slot_at = slot_at + situation.claim_delay_after_failure();
             }
             slot_at.max(left_until.unwrap_or_default())
         };
         if situation.now < begins_at {
-            self.wake_at(begins_at);
+            self.schedule_update_at(begins_at);
             return Backup(Some(vacancy));
         }
-        self.attempt(vacancy, attempt, situation)
+        self.advance_attempt(vacancy, attempt, situation)
     }
 
     /// Advances an attempt to acquire the VIP: advertise a claim, probe the address, and then order
     /// the hold from the guard (R4 of `PROTOCOL.md`).
-    fn attempt(
+    fn advance_attempt(
         &mut self,
         mut vacancy: Vacancy,
         attempt: Option<Attempt>,
@@ -275,8 +275,8 @@ impl Election {
         // busy.
         if attempt.is_some_and(|attempt| attempt.is_stalled(half, now)) {
             self.has_failed = true;
-            vacancy.postpone(now);
-            self.wake_at(now);
+            vacancy.restart_claim_slots(now);
+            self.schedule_update_at(now);
             return Backup(Some(vacancy));
         }
         // A hold is ordered only in the first half of a claim. After that, for example after a
@@ -290,12 +290,12 @@ impl Election {
                     probe: Probe::DueAt(now),
                 }
             });
-        self.wake_at(attempt.claimed_at + half);
+        self.schedule_update_at(attempt.claimed_at + half);
 
         let until = situation
-            .hold_end()
+            .end_of_new_hold()
             .min(attempt.claimed_at + situation.claim_time());
-        let has_grants = until >= now + half.min(situation.timing.hold());
+        let has_grants = until >= now + half.min(situation.timing.vip_hold_time());
         // The last probes wait for the majority's grants, and for the end of other nodes' claims
         // (R4 and R6 of `PROTOCOL.md`).
         if vacancy.needs_only_last_probes()
@@ -310,10 +310,11 @@ impl Election {
                 },
             );
         }
-        if !vacancy.is_free() && matches!(attempt.probe, Probe::DueAt(at) if now >= at) {
-            attempt.probe = self.probe(&mut vacancy, situation);
+        if !vacancy.has_completed_probes() && matches!(attempt.probe, Probe::DueAt(at) if now >= at)
+        {
+            attempt.probe = self.order_probe(&mut vacancy, situation);
         }
-        if vacancy.is_free() {
+        if vacancy.has_completed_probes() {
             self.term = self.term.saturating_add(1);
             self.actions.push(ElectionAction::Order(VipOrder::Hold {
                 until,
@@ -327,52 +328,59 @@ impl Election {
             };
         }
         if let Probe::DueAt(at) = attempt.probe {
-            self.wake_at(at);
+            self.schedule_update_at(at);
         }
         Claiming(vacancy, attempt)
     }
 
-    fn probe(&mut self, vacancy: &mut Vacancy, situation: &Situation<'_>) -> Probe {
+    fn order_probe(&mut self, vacancy: &mut Vacancy, situation: &Situation<'_>) -> Probe {
         self.actions
             .extend(vacancy.member_to_query().map(ElectionAction::Query));
         match situation.own.probe_method {
             ProbeMethod::Arp => {
                 self.actions.push(ElectionAction::Order(VipOrder::Probe(
-                    vacancy.target(situation),
+                    vacancy.next_probe_target(situation),
                     situation.now,
                 )));
                 Probe::RequestedAt(situation.now)
             }
             // With `probe = "none"` nothing is sent. The pauses between the probes remain, so that
             // another node's simultaneous claim can arrive (R18 of `PROTOCOL.md`).
-            ProbeMethod::Timeout => Probe::DueAt(vacancy.count_probe(situation)),
+            ProbeMethod::Timeout => Probe::DueAt(vacancy.record_sent_probe(situation)),
         }
     }
 
     /// Ends an attempt to acquire the VIP whose order the guard has not carried out, and lets the
     /// other candidates go first (R7 of `PROTOCOL.md`).
-    fn fail(&mut self, now: Time) {
+    fn fail_attempt(&mut self, now: Time) {
         self.has_failed = true;
-        self.give_up(now);
+        self.abort_acquisition(now);
     }
 
-    fn give_up(&mut self, now: Time) {
+    fn abort_acquisition(&mut self, now: Time) {
         self.actions.push(ElectionAction::Release { drain: false });
         self.state = Backup(None);
-        self.wake_at(now);
+        self.schedule_update_at(now);
     }
 
     /// Releases the VIP if its hold (lease) has expired, the fence has blocked its packets, or the
     /// majority's votes are about to end. Also releases it if this node has to yield to a second
     /// holder (R8, R9 and R13 of `PROTOCOL.md`).
-    fn check_hold(&mut self, since: Time, until: Time, situation: &Situation<'_>) {
-        let (ends_at, cause) = situation.limit_of_hold().min((until, Cause::HoldExpired));
+    fn release_if_expired_or_in_conflict(
+        &mut self,
+        since: Time,
+        until: Time,
+        situation: &Situation<'_>,
+    ) {
+        let (ends_at, cause) = situation
+            .forced_release_time()
+            .min((until, Cause::HoldExpired));
         if situation.now >= ends_at {
             self.release(None, cause, situation.now);
         } else if let Some(winner) = situation.winner_of_conflict(since, self.term) {
             self.release(Some(winner), Cause::Conflict, situation.now);
         } else {
-            self.wake_at(ends_at);
+            self.schedule_update_at(ends_at);
         }
     }
 
@@ -381,32 +389,32 @@ impl Election {
     /// of `PROTOCOL.md`).
     pub(crate) fn release(&mut self, successor: Option<MemberId>, cause: Cause, now: Time) {
         self.actions.push(ElectionAction::Release {
-            drain: successor.is_some() && cause.leaves_holder_working(),
+            drain: successor.is_some() && cause.old_holder_still_reaches_clients(),
         });
         self.state = Releasing {
             successor,
             cause,
             ordered_at: now,
         };
-        self.wake_at(now + GUARD_ANSWER);
+        self.schedule_update_at(now + GUARD_ANSWER);
     }
 
     /// Ends this node's hold of the VIP, or its attempt to acquire it, because a reload has
     /// replaced all addresses of the VIP (R22 of `PROTOCOL.md`).
-    pub(crate) fn replace_addresses(&mut self, now: Time) {
+    pub(crate) fn handle_replaced_addresses(&mut self, now: Time) {
         match self.state {
             Holding { .. } => self.release(None, Cause::AddressesReplaced, now),
-            Acquiring { .. } => self.give_up(now),
+            Acquiring { .. } => self.abort_acquisition(now),
             Backup(_) | Claiming(..) => self.state = Backup(None),
             Initialize | Releasing { .. } => {}
         }
     }
 
-    fn wake_at(&mut self, at: Time) {
+    fn schedule_update_at(&mut self, at: Time) {
         self.deadline = Some(self.deadline.map_or(at, |known| known.min(at)));
     }
 
-    fn report(
+    fn report_transition(
         &mut self,
         from: VipState,
         cause: Cause,
@@ -416,7 +424,7 @@ impl Election {
         self.actions.push(ElectionAction::Transition(Transition {
             vip: situation.vip,
             from,
-            to: self.public_state(),
+            to: self.vrrp_state(),
             cause,
             at: situation.now,
             priority: situation.own.rank.effective_priority,
@@ -441,7 +449,7 @@ impl Election {
     }
 
     /// Handles the guard's report that it holds the addresses until `end`.
-    pub(crate) fn hold_confirmed(&mut self, end: Time, situation: &Situation<'_>) {
+    pub(crate) fn handle_hold_confirmed(&mut self, end: Time, situation: &Situation<'_>) {
         match &mut self.state {
             Acquiring {
                 vacancy,
@@ -449,14 +457,14 @@ impl Election {
                 ..
             } => {
                 let cause = vacancy.cause;
-                let phases = vacancy.phases(*ordered_at, situation.now);
+                let phases = vacancy.failover_phases(*ordered_at, situation.now);
                 self.state = Holding {
                     since: situation.now,
                     until: end,
                 };
                 self.last_holder = Some(situation.me);
                 self.has_failed = false;
-                self.report(VipState::Backup, cause, Some(phases), situation);
+                self.report_transition(VipState::Backup, cause, Some(phases), situation);
             }
             // The new end can be earlier: a new guard may have a shorter address lifetime.
             Holding { until, .. } => *until = end,
@@ -471,7 +479,7 @@ impl Election {
 
     /// Handles the guard's report that it has removed the addresses, or has not added them. `cause`
     /// is the reason for the transition, unless this node has ordered the release itself.
-    pub(crate) fn hold_ended(&mut self, cause: Cause, situation: &Situation<'_>) {
+    pub(crate) fn handle_hold_ended(&mut self, cause: Cause, situation: &Situation<'_>) {
         match self.state {
             Releasing {
                 successor, cause, ..
@@ -482,7 +490,7 @@ impl Election {
                 let stays = cause == Cause::AddressRemoved && situation.own.ineligibility.is_none();
                 self.resign(stays.then_some(situation.me), cause, situation);
             }
-            Acquiring { .. } => self.fail(situation.now),
+            Acquiring { .. } => self.fail_attempt(situation.now),
             Initialize | Backup(_) | Claiming(..) => {}
         }
     }
@@ -499,11 +507,11 @@ impl Election {
                 successor.map(|_| Vacancy::after_resignation(situation.me, successor, situation)),
             ),
         };
-        self.report(VipState::Active, cause, None, situation);
+        self.report_transition(VipState::Active, cause, None, situation);
     }
 
     /// Handles a member's resignation: the VIP is vacant at once (R2 of `PROTOCOL.md`).
-    pub(crate) fn member_resigned(
+    pub(crate) fn handle_member_resignation(
         &mut self,
         member: MemberId,
         successor: Option<MemberId>,
@@ -517,32 +525,32 @@ impl Election {
     }
 
     /// Records that the successor has acknowledged this node's resignation.
-    pub(crate) fn successor_acknowledged(&mut self) {
+    pub(crate) fn record_successor_acknowledgement(&mut self) {
         self.unacknowledged = None;
     }
 
     /// Lets this node take the VIP from a machine outside the cluster, such as keepalived, although
     /// that still answers probes. An operator has asked for it, and that machine removes the
     /// address just after this node has added it.
-    pub(crate) fn adopt(&mut self, situation: &Situation<'_>) {
+    pub(crate) fn adopt_from_foreign_machine(&mut self, situation: &Situation<'_>) {
         if let Backup(Some(vacancy)) | Claiming(vacancy, _) = &mut self.state {
-            vacancy.adopt(situation.me);
+            vacancy.adopt_from_foreign_machine(situation.me);
         }
     }
 
     /// Counts an ARP or ND probe as sent, and schedules the next one. The guard has read all
     /// earlier replies, and has then sent the probe that was ordered at `requested_at`.
-    pub(crate) fn probe_confirmed(&mut self, requested_at: Time, situation: &Situation<'_>) {
+    pub(crate) fn handle_probe_confirmed(&mut self, requested_at: Time, situation: &Situation<'_>) {
         if let Claiming(vacancy, attempt) = &mut self.state
             && attempt.probe == Probe::RequestedAt(requested_at)
         {
-            attempt.probe = Probe::DueAt(vacancy.count_probe(situation));
+            attempt.probe = Probe::DueAt(vacancy.record_sent_probe(situation));
         }
     }
 
     /// Records that another machine has answered a probe, or has announced the address. `by_ip` is
     /// true if it has answered an ICMP echo request, too.
-    pub(crate) fn address_answered(&mut self, mac: Mac, by_ip: bool, situation: &Situation<'_>) {
+    pub(crate) fn handle_probe_reply(&mut self, mac: Mac, by_ip: bool, situation: &Situation<'_>) {
         if let Claiming(vacancy, _) = &mut self.state {
             vacancy.record_reply(mac, by_ip, situation);
         }
@@ -550,7 +558,7 @@ impl Election {
 
     /// Records that another machine has probed the address, which it is about to take. Returns
     /// whether this node lets that machine go first (R17 of `PROTOCOL.md`).
-    pub(crate) fn address_probed_by(&mut self, mac: Mac, situation: &Situation<'_>) -> bool {
+    pub(crate) fn handle_foreign_probe(&mut self, mac: Mac, situation: &Situation<'_>) -> bool {
         let Claiming(vacancy, _) = &mut self.state else {
             return false;
         };
@@ -575,8 +583,10 @@ impl Election {
         let mut other_holders = situation.members.holders(situation.vip);
         match self.state {
             Initialize => true,
-            Backup(None) => situation.holder().is_some(),
-            Holding { .. } => !other_holders.any(|other| other.member.is_present(situation.now)),
+            Backup(None) => situation.living_holder().is_some(),
+            Holding { .. } => {
+                !other_holders.any(|other| other.member.is_alive_or_suspect(situation.now))
+            }
             Backup(Some(_)) | Claiming(..) | Acquiring { .. } | Releasing { .. } => false,
         }
     }
@@ -587,7 +597,7 @@ impl Election {
 
     /// The state of the VIP on this node, reduced to the three states of VRRP (RFC 9568):
     /// Initialize, Backup or Active.
-    pub(crate) fn public_state(&self) -> VipState {
+    pub(crate) fn vrrp_state(&self) -> VipState {
         match self.state {
             Initialize => VipState::Initialize,
             Backup(_) | Claiming(..) | Acquiring { .. } => VipState::Backup,
@@ -608,26 +618,26 @@ impl Election {
                 cause: Cause::HoldExpired | Cause::NoMajority,
                 ..
             } => VipState::Initialize,
-            _ => self.public_state(),
+            _ => self.vrrp_state(),
         }
     }
 
     /// The VIP's holder: this node, or else the last one that was seen, until that resigns or
     /// counts as dead.
     pub(crate) fn holder(&self, situation: &Situation<'_>) -> Option<MemberId> {
-        if self.public_state() == VipState::Active {
+        if self.vrrp_state() == VipState::Active {
             return Some(situation.me);
         }
         let mut holders = situation.members.holders(situation.vip);
         let is_present = holders.any(|other| {
-            Some(other.id) == self.last_holder && other.member.is_present(situation.now)
+            Some(other.id) == self.last_holder && other.member.is_alive_or_suspect(situation.now)
         });
         if is_present { self.last_holder } else { None }
     }
 
     /// When this node began to hold the VIP, and when the hold ends unless it is renewed. `None` if
     /// the node doesn't hold the VIP, or is releasing it.
-    pub(crate) fn hold(&self) -> Option<(Time, Time)> {
+    pub(crate) fn hold_start_and_end(&self) -> Option<(Time, Time)> {
         if let Holding { since, until } = self.state {
             Some((since, until))
         } else {
@@ -636,19 +646,19 @@ impl Election {
     }
 
     pub(crate) fn held_for(&self, now: Time) -> Duration {
-        self.hold()
+        self.hold_start_and_end()
             .map_or(Duration::ZERO, |(since, _)| now.since(since))
     }
 
     /// Whether this node advertises a claim: it is acquiring the VIP, and no other machine answers
     /// its probes.
-    pub(crate) fn claims(&self) -> bool {
-        self.is_attempting() && !self.is_address_answered()
+    pub(crate) fn advertises_claim(&self) -> bool {
+        self.is_claiming_or_acquiring() && !self.is_address_answered()
     }
 
     /// Whether this node is trying to take the VIP: it probes the address, or has ordered the guard
     /// to add it.
-    pub(crate) fn is_attempting(&self) -> bool {
+    pub(crate) fn is_claiming_or_acquiring(&self) -> bool {
         matches!(self.state, Claiming(..) | Acquiring { .. })
     }
 
@@ -656,7 +666,7 @@ impl Election {
     /// and still probes the address. A change of this time has to be advertised at once.
     pub(crate) fn claimed_at(&self) -> Option<Time> {
         if let Claiming(_, attempt) = self.state {
-            self.claims().then_some(attempt.claimed_at)
+            self.advertises_claim().then_some(attempt.claimed_at)
         } else {
             None
         }
@@ -671,17 +681,17 @@ impl Election {
     /// Whether this node wants to take the VIP, but another machine answers its ARP or ND probes
     /// for the address.
     pub(crate) fn is_address_answered(&self) -> bool {
-        matches!(&self.state, Claiming(vacancy, _) if vacancy.is_answered())
+        matches!(&self.state, Claiming(vacancy, _) if vacancy.is_address_answered())
     }
 
     /// Whether no order to add or remove the addresses waits for the guard's confirmation.
-    pub(crate) fn is_at_rest(&self) -> bool {
+    pub(crate) fn has_no_pending_order(&self) -> bool {
         !matches!(self.state, Acquiring { .. } | Releasing { .. })
     }
 
     /// Whether this node needs the votes of a majority for the VIP now: to acquire it, to keep
     /// holding it, or not at all.
-    pub(crate) fn intent(&self) -> Intent {
+    pub(crate) fn vote_intent(&self) -> Intent {
         match &self.state {
             Acquiring { .. } | Holding { .. } | Releasing { .. } => Intent::Hold,
             Claiming(vacancy, _) if vacancy.needs_only_last_probes() => Intent::Acquire,
@@ -695,8 +705,10 @@ impl Election {
         SavedElection {
             term: self.term,
             last_holder: self.last_holder,
-            is_backup: self.public_state() == VipState::Backup,
-            hold: self.hold().map(|(since, _)| (since, situation.hold_end())),
+            is_backup: self.vrrp_state() == VipState::Backup,
+            hold: self
+                .hold_start_and_end()
+                .map(|(since, _)| (since, situation.end_of_new_hold())),
         }
     }
 

@@ -28,16 +28,16 @@ pub struct Rank {
 }
 
 impl Rank {
-    pub(crate) fn of(other: &Advertising<'_>) -> Self {
-        Self::advertised(other.vip, other.member.address())
+    pub(crate) fn of_member(other: &Advertising<'_>) -> Self {
+        Self::from_advertisement(other.vip, other.member.address())
     }
 
     /// The rank that the node with this address advertises for a VIP.
-    pub fn advertised(vip: &VipAdvertisement, address: IpAddr) -> Self {
+    pub fn from_advertisement(vip: &VipAdvertisement, address: IpAddr) -> Self {
         Self {
             is_pinned: vip.pinned,
             is_owner: vip.effective_priority == ADDRESS_OWNER,
-            faults: Reverse(vip.fitness.all_faults()),
+            faults: Reverse(vip.fitness.total_fault_count()),
             has_older_file: Reverse(vip.fitness.has_older_file),
             effective_priority: vip.effective_priority,
             is_destination: vip.fitness.is_destination,
@@ -48,7 +48,7 @@ impl Rank {
 
     /// Compares two ranks without the two tie-breakers: the position for `placement = "spread"`,
     /// and the IP address. A holder wins a tie before these two count.
-    pub fn compare_merit(self, other: Self) -> Ordering {
+    pub fn compare_without_tie_breakers(self, other: Self) -> Ordering {
         let tied = Self {
             position: other.position,
             address: other.address,
@@ -65,7 +65,7 @@ impl Rank {
     /// holder if it fails a tracked check that the holder passes (`fails_check`). That check may
     /// tell the primary database from a replica.
     #[must_use]
-    pub(crate) fn beside_holder(mut self, holder: Self, fails_check: bool) -> Self {
+    pub(crate) fn for_comparison_with_holder(mut self, holder: Self, fails_check: bool) -> Self {
         if fails_check && self.has_fewer_faults_than(holder) {
             self.faults = holder.faults;
         }
@@ -74,9 +74,13 @@ impl Rank {
 }
 
 /// The other node that holds a VIP and is alive. Of several, the one with the highest rank.
-pub(crate) fn holder(members: &Members, vip: VipId, now: Time) -> Option<Advertising<'_>> {
+pub(crate) fn best_living_holder(
+    members: &Members,
+    vip: VipId,
+    now: Time,
+) -> Option<Advertising<'_>> {
     members
         .holders(vip)
         .filter(|other| other.member.is_alive(now))
-        .max_by_key(Rank::of)
+        .max_by_key(Rank::of_member)
 }

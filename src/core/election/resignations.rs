@@ -35,7 +35,7 @@ struct Pending {
 impl Outbox {
     /// Gives a resignation its id, and queues it for all members. That includes silent ones: a
     /// holder that receives nothing can still have their votes (R11 of `PROTOCOL.md`).
-    pub(crate) fn broadcast(&mut self, resignation: Resignation, members: &Members) {
+    pub(crate) fn queue_for_all_members(&mut self, resignation: Resignation, members: &Members) {
         self.last_id = self.last_id.wrapping_add(1);
         // A resignation also ends all earlier terms, so it replaces the queued ones for the same
         // VIP.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::quorum::Quorum;
-use super::rank::{Rank, holder};
-use crate::members::{Advertising, Members, suspect_after};
+use super::rank::{Rank, best_living_holder};
+use crate::members::{Advertising, Members, silence_until_suspect};
 use crate::model::timing::{self, GRANT_MARGIN, SENIORITY, Timing};
 use crate::model::{Cause, Mac, MemberId, ProbeMethod, Time, VipId, VipState};
 
@@ -53,8 +53,8 @@ pub(crate) struct Own {
 }
 
 impl Situation<'_> {
-    pub(super) fn holder(&self) -> Option<MemberId> {
-        holder(self.members, self.vip, self.now).map(|other| other.id)
+    pub(super) fn living_holder(&self) -> Option<MemberId> {
+        best_living_holder(self.members, self.vip, self.now).map(|other| other.id)
     }
 
     /// Until when this node waits for a holder that has fallen silent, because its machine may only
@@ -85,11 +85,11 @@ impl Situation<'_> {
     pub(super) fn claimed_until(&self, counts: impl Fn(Rank) -> bool) -> Option<Time> {
         let claims = self
             .members
-            .advertising(self.vip)
-            .filter(|other| other.vip.claims && counts(Rank::of(other)));
+            .advertising_vip(self.vip)
+            .filter(|other| other.vip.claims && counts(Rank::of_member(other)));
         let ends = claims.map(|other| {
             other.member.advertised_at()
-                + timing::claim_wait(other.member.advertisement().vips.len())
+                + timing::wait_time_for_peer_claim(other.member.advertisement().vips.len())
         });
         ends.max().filter(|until| self.now < *until)
     }
@@ -111,9 +111,9 @@ impl Situation<'_> {
     /// This ends a split vote. Two candidates that don't receive each other can each have half of
     /// the votes. The votes for the lower rank then expire, and go to the higher one.
     pub(crate) fn prefers_other_claim_to(&self, member: MemberId, claims: bool) -> bool {
-        let mut all = self.members.advertising(self.vip);
+        let mut all = self.members.advertising_vip(self.vip);
         all.find(|other| other.id == member).is_some_and(|other| {
-            let is_better = |rank| rank > Rank::of(&other);
+            let is_better = |rank| rank > Rank::of_member(&other);
             claims && is_better(self.own.rank) || self.claimed_until(is_better).is_some()
         })
     }
@@ -125,13 +125,15 @@ impl Situation<'_> {
     /// Whether this node wants the VIP, and exchanges unicast advertisements with enough voters
     /// for a majority, if it needs one (R15 of `PROTOCOL.md`).
     pub(super) fn may_claim(&self) -> bool {
-        let lately = self.timing.grant() + self.timing.interval * 2;
+        let lately = self.timing.vote_validity() + self.timing.interval * 2;
         // A holder that receives nothing can lose its majority before the members count as dead.
         // Their old advertisements would let it claim again, so only later ones count.
         let since = self.lost_majority_at;
         let has_majority = |quorum: &Quorum| {
             let own = quorum.voters();
-            let receivers = self.members.receivers_of(self.me, lately, since, self.now);
+            let receivers = self
+                .members
+                .exchanging_unicast_with_me(self.me, lately, since, self.now);
             let others = receivers.map(|(id, member)| (id, member.voters()));
             own.would_elect(self.me, others.chain([(self.me, own)]))
         };
@@ -148,24 +150,26 @@ impl Situation<'_> {
         let successor = self.members.get(id)?;
         let silence = self
             .dead_interval
-            .unwrap_or(suspect_after(self.timing.interval));
+            .unwrap_or(silence_until_suspect(self.timing.interval));
         let silent_at = resigned_at + silence;
         let noticed_at = match self.own.probe_method {
             ProbeMethod::Arp => silent_at,
-            ProbeMethod::Timeout => silent_at + self.timing.stale_time() * 16 / 15,
+            ProbeMethod::Timeout => silent_at + self.timing.max_stale_address_time() * 16 / 15,
         };
-        let is_eligible = successor.advertised(self.vip)?.state != VipState::Initialize;
+        let is_eligible = successor.advertised_vip_entry(self.vip)?.state != VipState::Initialize;
         is_eligible.then(|| noticed_at.min(successor.suspect_at()) + self.claim_time() / 2)
     }
 
     /// How much later this node may claim the VIP after a failed attempt to acquire it, so that the
     /// other candidates go first (R7 of `PROTOCOL.md`). With a majority, they first have to wait
     /// until the votes for this node have expired. Zero if there is no other candidate.
-    pub(super) fn time_for_other_candidates(&self) -> Duration {
+    pub(super) fn claim_delay_after_failure(&self) -> Duration {
         if self.members.candidates(self.vip, self.now).next().is_none() {
             return Duration::ZERO;
         }
-        let for_grants = self.quorum.map_or(Duration::ZERO, |_| self.timing.grant());
+        let for_grants = self
+            .quorum
+            .map_or(Duration::ZERO, |_| self.timing.vote_validity());
         for_grants + self.claim_time() / 2
     }
 
@@ -176,7 +180,7 @@ impl Situation<'_> {
         others.any(|other| {
             other.vip.address_answered
                 && other.member.is_alive(self.now)
-                && Rank::of(&other) > self.own.rank
+                && Rank::of_member(&other) > self.own.rank
         })
     }
 
@@ -188,7 +192,7 @@ impl Situation<'_> {
             .candidates(self.vip, self.now)
             .filter(|other| Some(other.id) != successor);
         candidates
-            .filter(|other| Rank::of(other) > self.own.rank)
+            .filter(|other| Rank::of_member(other) > self.own.rank)
             .count() as u32
     }
 
@@ -202,15 +206,15 @@ impl Situation<'_> {
     /// When a hold (the lease of the VIP at the guard) ends that is ordered or renewed now: after
     /// the hold time, or earlier if the majority's votes expire first (R8 and R13 of
     /// `PROTOCOL.md`).
-    pub(crate) fn hold_end(&self) -> Time {
-        let until = self.now + self.timing.hold();
+    pub(crate) fn end_of_new_hold(&self) -> Time {
+        let until = self.now + self.timing.vip_hold_time();
         self.granted_until()
             .map_or(until, |granted| until.min(granted))
     }
 
     /// When and why a holder has to release the VIP even if its guard would keep the addresses: the
     /// fence starts to drop the VIP's packets, or the majority's votes are about to expire.
-    pub(super) fn limit_of_hold(&self) -> (Time, Cause) {
+    pub(super) fn forced_release_time(&self) -> (Time, Cause) {
         match self.granted_until() {
             Some(until) => (
                 self.fence_closes_at.min(until - GRANT_MARGIN),
@@ -228,15 +232,15 @@ impl Situation<'_> {
     pub(super) fn winner_of_conflict(&self, since: Time, term: u32) -> Option<MemberId> {
         let others = self.members.holders(self.vip);
         let others = others.filter(|other| {
-            other.member.advertised_at() >= since && other.member.is_present(self.now)
+            other.member.advertised_at() >= since && other.member.is_alive_or_suspect(self.now)
         });
         others
-            .filter(|other| self.yields_to(other, since, term))
-            .max_by_key(Rank::of)
+            .filter(|other| self.yields_to_other_holder(other, since, term))
+            .max_by_key(Rank::of_member)
             .map(|other| other.id)
     }
 
-    fn yields_to(&self, other: &Advertising<'_>, since: Time, term: u32) -> bool {
+    fn yields_to_other_holder(&self, other: &Advertising<'_>, since: Time, term: u32) -> bool {
         // With a majority, there can be a second holder only if one's clock has stood still, as in
         // a paused virtual machine (A3 of `PROTOCOL.md`). The ages of the holds are wrong then. The
         // hold with the higher term has the votes, and stays.
@@ -245,10 +249,14 @@ impl Situation<'_> {
         }
         let own_age = self.now.since(since);
         let other_age = other.vip.held_for + self.now.since(other.member.advertised_at());
-        let is_tie = self.own.rank.compare_merit(Rank::of(other)).is_eq();
+        let is_tie = self
+            .own
+            .rank
+            .compare_without_tie_breakers(Rank::of_member(other))
+            .is_eq();
         // Unless the higher rank preempts, the older hold stays. The two thresholds differ by more
         // than the error of an advertised age, so that the two holders never both stay.
-        if self.own.rank > Rank::of(other) {
+        if self.own.rank > Rank::of_member(other) {
             let preempts = self.own.preempts && !is_tie;
             !preempts && other_age > own_age + SENIORITY / 2
         } else {

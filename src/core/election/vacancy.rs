@@ -66,7 +66,7 @@ impl Vacancy {
                 situation.now.since(other.member.last_seen_at())
             }),
             slots_from: situation.now,
-            probes_left: all_probes(situation),
+            probes_left: required_probe_count(situation),
             responder: None,
             has_new_reply: false,
             unproven_since: None,
@@ -84,7 +84,7 @@ impl Vacancy {
             successor,
             ..Self::after_silence(None, situation)
         };
-        if vacancy.place(situation) == 0 {
+        if vacancy.count_nodes_ahead(situation) == 0 {
             vacancy.probes_left = LAST_PROBES;
         }
         vacancy
@@ -92,7 +92,7 @@ impl Vacancy {
 
     /// Treats the machine outside the cluster that has the address as a holder that has resigned,
     /// and has named this node as its successor.
-    pub(super) fn adopt(&mut self, me: MemberId) {
+    pub(super) fn adopt_from_foreign_machine(&mut self, me: MemberId) {
         self.cause = Cause::Moved;
         self.successor = Some(me);
         self.probes_left = LAST_PROBES;
@@ -103,14 +103,14 @@ impl Vacancy {
     }
 
     /// Whether the last holder has named `node` as its successor.
-    pub(super) fn is_left_to(&self, node: MemberId) -> bool {
+    pub(super) fn has_successor(&self, node: MemberId) -> bool {
         self.successor == Some(node)
     }
 
     /// The number of nodes that may claim the vacant VIP before this one: the named successor, and
     /// the candidates of higher rank.
-    fn place(&self, situation: &Situation<'_>) -> u32 {
-        if self.is_left_to(situation.me) {
+    fn count_nodes_ahead(&self, situation: &Situation<'_>) -> u32 {
+        if self.has_successor(situation.me) {
             return 0;
         }
         situation.count_better_candidates(self.successor)
@@ -127,36 +127,42 @@ impl Vacancy {
                 // The last advertisement of a silent member may be older than what the holder knew.
                 let member = situation.members.get(id);
                 let received = member.filter(|member| situation.now < member.suspect_at());
-                let state =
-                    received.and_then(|member| Some(member.advertised(situation.vip)?.state));
+                let state = received
+                    .and_then(|member| Some(member.advertised_vip_entry(situation.vip)?.state));
                 state != Some(VipState::Initialize) || self.last_holder == Some(id)
             })
     }
 
     /// Restarts the sequence of time slots in which the candidates may claim the VIP, because this
     /// node can't claim now. When it can again, it first leaves the better candidates their turns.
-    pub(super) fn postpone(&mut self, now: Time) {
+    pub(super) fn restart_claim_slots(&mut self, now: Time) {
         self.slots_from = self.slots_from.max(now);
     }
 
     /// The earliest time at which this node may claim the VIP. Before it, another node could have
     /// the address, or an order to add it, without the probes noticing (R3 and R18 of
     /// `PROTOCOL.md`). `knows_holder` is true if this daemon has seen a holder at some time.
-    pub(super) fn free_at(&self, knows_holder: bool, situation: &Situation<'_>) -> Time {
+    pub(super) fn earliest_claim_time(
+        &self,
+        knows_holder: bool,
+        situation: &Situation<'_>,
+    ) -> Time {
         // A new daemon has missed earlier claims, so it waits after its start. Having seen a holder
         // isn't enough to skip that wait: the holder may have paused since its advertisement, and a
         // node that this daemon doesn't know yet may have claimed the VIP.
         let knows_all = knows_holder && !situation.members.has_unseen_node(situation.me);
         let started_at = (!knows_all).then_some(situation.started_at);
         let ends = match situation.own.probe_method {
-            ProbeMethod::Arp => started_at.map(|at| at + timing::claim_wait(situation.vips)),
+            ProbeMethod::Arp => {
+                started_at.map(|at| at + timing::wait_time_for_peer_claim(situation.vips))
+            }
             ProbeMethod::Timeout => {
                 let silent_since =
                     started_at.max((!self.follows_resignation()).then_some(self.began_at));
                 // Wait out the stale time of a silent member that held the VIP, or whose claim has
                 // expired. While a claim is valid, R6 of `PROTOCOL.md` applies instead.
                 let claims_expired = situation.claimed_until(|_| true).is_none();
-                let members = situation.members.advertising(situation.vip);
+                let members = situation.members.advertising_vip(situation.vip);
                 let members = members.filter(|other| {
                     other.vip.claims && claims_expired || other.vip.state == VipState::Active
                 });
@@ -165,9 +171,9 @@ impl Vacancy {
                         hang_timeout: other.member.advertisement().hang_timeout,
                         ..situation.timing
                     };
-                    other.member.advertised_at() + theirs.stale_time()
+                    other.member.advertised_at() + theirs.max_stale_address_time()
                 });
-                ends.chain(silent_since.map(|at| at + situation.timing.stale_time()))
+                ends.chain(silent_since.map(|at| at + situation.timing.max_stale_address_time()))
                     .max()
             }
         };
@@ -177,14 +183,18 @@ impl Vacancy {
     /// When this node may claim the vacant VIP (R2 of `PROTOCOL.md`). Candidates claim in slots, by
     /// their rank. Each slot has twice as many candidates as the one before, so many dead ones cost
     /// few slots. Within a slot they begin in their order.
-    pub(super) fn slot_begins_at(&self, free_at: Time, situation: &Situation<'_>) -> Time {
+    pub(super) fn own_claim_slot_begins_at(
+        &self,
+        free_at: Time,
+        situation: &Situation<'_>,
+    ) -> Time {
         let for_successor = if self.awaits_successor(situation) {
             situation.claim_time() / 2
         } else {
             Duration::ZERO
         };
-        let number = self.place(situation) + 1;
-        let slot = timing::slot(situation.vips);
+        let number = self.count_nodes_ahead(situation) + 1;
+        let slot = timing::election_slot_time(situation.vips);
         let slots_before = number.ilog2();
         let in_slot = 1 << number.ilog2();
         self.slots_from.max(free_at)
@@ -201,13 +211,13 @@ impl Vacancy {
         self.probes_left = self.probes_left.max(LAST_PROBES);
     }
 
-    pub(super) fn is_free(&self) -> bool {
+    pub(super) fn has_completed_probes(&self) -> bool {
         self.probes_left == 0
     }
 
     /// Whether another machine has answered a probe, and too few probes have stayed unanswered
     /// since to assume that it has stopped.
-    pub(super) fn is_answered(&self) -> bool {
+    pub(super) fn is_address_answered(&self) -> bool {
         self.responder.is_some() && !self.needs_only_last_probes()
     }
 
@@ -224,7 +234,7 @@ impl Vacancy {
 
     /// The destination of the next ARP or ND probe: the machine that has last answered, or else the
     /// silent holder. The last three probes are broadcasts.
-    pub(super) fn target(&self, situation: &Situation<'_>) -> ProbeTarget {
+    pub(super) fn next_probe_target(&self, situation: &Situation<'_>) -> ProbeTarget {
         let mac = self.responder.or_else(|| {
             if self.follows_resignation() {
                 None
@@ -244,14 +254,14 @@ impl Vacancy {
         Some(
             situation
                 .members
-                .advertised(self.last_holder?, situation.vip)?
+                .advertised_vip_entry(self.last_holder?, situation.vip)?
                 .mac,
         )
     }
 
     /// Counts an ARP or ND probe as sent, so that one fewer is needed before the takeover. Returns
     /// when the next one is due.
-    pub(super) fn count_probe(&mut self, situation: &Situation<'_>) -> Time {
+    pub(super) fn record_sent_probe(&mut self, situation: &Situation<'_>) -> Time {
         self.probes_left = self.probes_left.saturating_sub(1);
         let is_answered = std::mem::take(&mut self.has_new_reply);
         situation.now
@@ -267,7 +277,7 @@ impl Vacancy {
     pub(super) fn record_reply(&mut self, mac: Mac, by_ip: bool, situation: &Situation<'_>) {
         let sender = situation
             .members
-            .advertising(situation.vip)
+            .advertising_vip(situation.vip)
             .find(|other| other.vip.mac == mac);
         let counts = match sender {
             None => !self.follows_resignation() && self.mac_of_last_holder(situation).is_none(),
@@ -280,7 +290,7 @@ impl Vacancy {
                         && other.vip.effective_priority != ADDRESS_OWNER
             }
         };
-        if counts && self.restart(by_ip, situation) {
+        if counts && self.restart_probe_count(by_ip, situation) {
             self.responder = Some(mac);
             self.has_new_reply = true;
         }
@@ -295,29 +305,29 @@ impl Vacancy {
             && situation.quorum.is_none()
             && !situation
                 .members
-                .is_connected_mac(situation.vip, mac, situation.now)
-            && self.restart(false, situation)
+                .is_responsive_member_mac(situation.vip, mac, situation.now)
+            && self.restart_probe_count(false, situation)
     }
 
     /// Restarts the count of unanswered probes after another machine's ARP or ND packet, and
     /// returns whether it has. A dead node's kernel answers only until the address's lifetime ends.
     /// A machine that answers for longer may be forging, so it counts only if it answers ICMP, too
     /// (`by_ip`).
-    fn restart(&mut self, by_ip: bool, situation: &Situation<'_>) -> bool {
+    fn restart_probe_count(&mut self, by_ip: bool, situation: &Situation<'_>) -> bool {
         let since = if by_ip {
             situation.now
         } else {
             self.unproven_since.unwrap_or(situation.now)
         };
         self.unproven_since = Some(since);
-        let counts = situation.now.since(since) < situation.timing.longest_lease();
+        let counts = situation.now.since(since) < situation.timing.max_address_lifetime();
         if counts {
-            self.probes_left = all_probes(situation);
+            self.probes_left = required_probe_count(situation);
         }
         counts
     }
 
-    pub(super) fn phases(&self, ordered_at: Time, now: Time) -> Phases {
+    pub(super) fn failover_phases(&self, ordered_at: Time, now: Time) -> Phases {
         Phases {
             detect: self.silent_for,
             elect: ordered_at.since(self.began_at),
@@ -326,6 +336,6 @@ impl Vacancy {
     }
 }
 
-fn all_probes(situation: &Situation<'_>) -> u32 {
+fn required_probe_count(situation: &Situation<'_>) -> u32 {
     PROBES + situation.members.packet_loss(situation.now) / LOSS_PER_PROBE
 }

@@ -34,7 +34,7 @@ pub use self::protocol::{
 };
 pub use self::reachability::{Network, ReachabilityWatch};
 pub use self::ring::{Ring, Shares};
-pub use self::vip::{GuardedVip, count_recent};
+pub use self::vip::{GuardedVip, record_and_count_recent};
 
 /// When the daemon has died, the guard sends the other nodes resignations from its VIPs. The guard
 /// repeats them after these pauses, in case a datagram is lost.
@@ -313,7 +313,7 @@ pub struct Guard {
     /// When the next early attempt of the spread check is due. That check tests whether packets
     /// that a peer passes on arrive here, and a new peer is tested without waiting for the regular
     /// interval.
-    quick_round_at: Option<Time>,
+    quick_attempt_at: Option<Time>,
     /// The periodic renewal of the address lifetimes has run, so the guard's network checks are
     /// due.
     has_ticked: bool,
@@ -334,7 +334,7 @@ impl Guard {
                 .collect(),
             vips: vips
                 .into_iter()
-                .map(|vip| GuardedVip::new(vip, now + timing.shortest_lease(), now))
+                .map(|vip| GuardedVip::new(vip, now + timing.min_address_lifetime(), now))
                 .collect(),
             actions: VecDeque::new(),
             steps: VecDeque::new(),
@@ -343,15 +343,15 @@ impl Guard {
             renewal_due: now + LEASE_RENEWAL,
             renewal: None,
             checks_due: now,
-            quick_round_at: None,
+            quick_attempt_at: None,
             has_ticked: true,
             reachability: ReachabilityWatch::default(),
             ring_packets: Default::default(),
         };
-        let inherited = guard.all(|vip| vip.hold.is_some());
-        guard.then([
+        let inherited = guard.vips_matching(|vip| vip.hold.is_some());
+        guard.prepend_steps([
             PlannedStep::Act(GuardAction::RemoveLeftovers(
-                guard.all(|vip| !vip.is_held(now) && !vip.is_routed_without_hold()),
+                guard.vips_matching(|vip| !vip.is_held(now) && !vip.is_routed_without_hold()),
             )),
             PlannedStep::AddAddresses(inherited.clone()),
             PlannedStep::Inherited(inherited),
@@ -380,8 +380,11 @@ impl Guard {
     /// while that firewall drops the real packets, the node stays out and the check fails: the old
     /// holder then resets the connections that would hang. With `active = "all"` the node always
     /// takes part.
-    pub fn checks_spreading(&self, vip: VipIndex) -> bool {
-        let drops_packets = self.ring_packets.into_iter().any(RingPackets::are_dropped);
+    pub fn takes_part_in_spread_check(&self, vip: VipIndex) -> bool {
+        let drops_packets = self
+            .ring_packets
+            .into_iter()
+            .any(RingPackets::are_dropped_by_firewall);
         self.vips[vip].config.is_all_active || !drops_packets
     }
 
@@ -394,9 +397,9 @@ impl Guard {
                 self.vips
                     .iter_mut()
                     .for_each(|vip| (vip.ring, vip.routed_until) = Default::default());
-                let held = self.all(|vip| vip.hold.is_some());
-                let moved = self.all(|vip| vip.hold.is_some() && !vip.config.is_owner);
-                let draining = self.all(|vip| vip.is_hidden);
+                let held = self.vips_matching(|vip| vip.hold.is_some());
+                let moved = self.vips_matching(|vip| vip.hold.is_some() && !vip.config.is_owner);
+                let draining = self.vips_matching(|vip| vip.is_hidden);
                 // Resign first, so that another node takes over at once. Then add the addresses to
                 // the loopback interface, hidden from ARP, because a reset can be sent only from an
                 // address that the kernel has.
@@ -422,17 +425,17 @@ impl Guard {
             GuardEvent::Renewed(refused) => {
                 // A refused renewal needs no action: the hold ends with its old lease.
                 let (leased_at, vips) = self.renewal.take().unwrap_or_default();
-                for vip in without(&vips, &refused) {
+                for vip in vips_except(&vips, &refused) {
                     let hold = self.vips[vip].hold.as_mut();
-                    let leased_until = leased_at + self.timing.shortest_lease();
-                    if let Some(report) =
-                        hold.and_then(|hold| hold.lease_renewed(leased_until, now))
+                    let leased_until = leased_at + self.timing.min_address_lifetime();
+                    if let Some(report) = hold
+                        .and_then(|hold| hold.record_address_lifetime_renewal(leased_until, now))
                     {
-                        self.report(vip, report);
+                        self.queue_report_to_daemon(vip, report);
                     }
                     if self.vips[vip].is_hidden {
                         if now >= self.vips[vip].hidden_until {
-                            self.report(vip, VipReport::Hidden);
+                            self.queue_report_to_daemon(vip, VipReport::Hidden);
                         }
                         self.vips[vip].hidden_until = leased_until;
                     }
@@ -441,14 +444,14 @@ impl Guard {
             GuardEvent::RingRulesRefused => {
                 // End all draining. Without the firewall rules, this node would answer ARP requests
                 // for a VIP that it doesn't hold.
-                let draining = self.all(|vip| vip.is_hidden);
+                let draining = self.vips_matching(|vip| vip.is_hidden);
                 for vip in &draining {
-                    self.report(*vip, VipReport::NotDraining);
+                    self.queue_report_to_daemon(*vip, VipReport::NotDraining);
                 }
                 // Reset the connections first: a reset can be sent only while the kernel has the
                 // addresses.
-                self.act_for(draining.clone(), GuardAction::ResetConnections);
-                self.then([PlannedStep::EndDraining(draining)]);
+                self.queue_action_unless_empty(draining.clone(), GuardAction::ResetConnections);
+                self.prepend_steps([PlannedStep::EndDraining(draining)]);
             }
             // Only a beacon opens a suspended fence. So an open one shows that beacons leave again,
             // and the fence can be resumed.
@@ -461,14 +464,14 @@ impl Guard {
                 if self.vips[vip]
                     .hold
                     .as_mut()
-                    .is_some_and(|hold| hold.is_blocked(is_open))
+                    .is_some_and(|hold| hold.record_fence_check(is_open))
                 {
                     // The fence is closed although the hold is renewed. The first time, give the
                     // VIP up. If it happens again, something such as a firewall drops the beacons
                     // that open the fence. All nodes would have that fault, so suspend the fence
                     // instead.
                     self.steps
-                        .push_back(if self.vips[vip].is_blocked_too_often(now) {
+                        .push_back(if self.vips[vip].record_fence_block(now) {
                             PlannedStep::SuspendFence(vip, true)
                         } else {
                             PlannedStep::Remove(vec![vip], RemovalReason::Abandoned)
@@ -478,46 +481,48 @@ impl Guard {
             GuardEvent::WasDraining(vip) => self.vips[vip].left_at = Some(now),
             GuardEvent::AddressMissing(vip) => {
                 if self.vips[vip].is_held(now) {
-                    self.then([PlannedStep::Remove(vec![vip], RemovalReason::Removed)]);
+                    self.prepend_steps([PlannedStep::Remove(vec![vip], RemovalReason::Removed)]);
                 }
             }
             GuardEvent::InterfaceChanged(vip) => self.vips[vip].announce_again(true, now),
             GuardEvent::Claimed(vip, mac) => {
-                self.report(
+                self.queue_report_to_daemon(
                     vip,
                     VipReport::Answered {
                         mac,
-                        by_ip: self.vips[vip].is_answered_by_ip(now),
+                        by_ip: self.vips[vip].has_recent_ping_reply(now),
                     },
                 );
             }
-            GuardEvent::Probed(vip, mac) => self.vips[vip].record_competitor(mac, now),
+            GuardEvent::Probed(vip, mac) => self.vips[vip].record_competing_probe(mac, now),
             GuardEvent::EchoReply(vip) => self.vips[vip].record_echo_reply(now),
-            GuardEvent::Nodes(nodes) => self.reachability.set_nodes(nodes, now),
+            GuardEvent::Nodes(nodes) => self.reachability.set_cluster_node_macs(nodes, now),
             GuardEvent::TryNeighbour(interface, address) => {
-                self.reachability.try_neighbour(interface, address, now);
+                self.reachability
+                    .add_neighbour_reported_by_peer(interface, address, now);
             }
             GuardEvent::Heard(interface, address, mac) => {
                 self.reachability
-                    .record_packet(interface, address, mac, now);
+                    .record_arp_or_nd_packet(interface, address, mac, now);
             }
             GuardEvent::Networks(networks) => {
-                let actions = self.reachability.end_round(&networks, &self.vips, now);
+                let actions = self.reachability.end_attempt(&networks, &self.vips, now);
                 self.actions.extend(actions);
             }
             GuardEvent::SpreadingChecked(vip, peer, reached) => {
                 let check = &mut self.vips[vip].spread_check;
                 if check.peer == Some(peer)
-                    && let Some(verdict) = check.record(reached)
+                    && let Some(verdict) = check.record_attempt(reached)
                 {
-                    self.report(vip, VipReport::Reached(verdict));
-                } else if check.is_urgent() {
-                    self.quick_round_at
-                        .get_or_insert(now + spread_check::QUICK_ROUND);
+                    self.queue_report_to_daemon(vip, VipReport::Reached(verdict));
+                } else if check.needs_quick_attempt() {
+                    self.quick_attempt_at
+                        .get_or_insert(now + spread_check::QUICK_ATTEMPT_TIME);
                 }
             }
             GuardEvent::PassedOn { is_ipv6, have_left } => {
-                let needs_report = self.ring_packets[usize::from(is_ipv6)].record(have_left);
+                let needs_report =
+                    self.ring_packets[usize::from(is_ipv6)].record_whether_packets_left(have_left);
                 if needs_report {
                     let are_dropped = self.ring_packets.iter().any(|packets| packets.is_reported);
                     self.actions
@@ -538,7 +543,7 @@ impl Guard {
                     GuardAction::SendReports,
                 ]);
             } else if let Some(step) = self.steps.pop_front() {
-                self.take_step(step, now);
+                self.execute_planned_step(step, now);
             } else {
                 self.busy_since = None;
                 break;
@@ -550,7 +555,7 @@ impl Guard {
     /// When [`GuardEvent::Deadline`] is due, if ever.
     pub fn next_deadline(&self) -> Option<Time> {
         let holds = self.vips.iter().filter_map(|vip| vip.hold.as_ref());
-        let deadlines = holds.map(|hold| hold.until().min(hold.announcements.next_at()));
+        let deadlines = holds.map(|hold| hold.deadline().min(hold.announcements.next_due_at()));
         let routes = match self.renewal {
             Some(_) => None,
             None => self.vips.iter().filter_map(|vip| vip.routed_until).min(),
@@ -558,8 +563,8 @@ impl Guard {
         deadlines
             .chain(routes)
             .chain(self.renewal.is_none().then_some(self.renewal_due))
-            .chain(self.quick_round_at)
-            .chain(self.reachability.round_ends_at)
+            .chain(self.quick_attempt_at)
+            .chain(self.reachability.attempt_ends_at)
             .min()
     }
 
@@ -591,17 +596,20 @@ impl Guard {
                         vip.hold.as_mut()
                     };
                     match hold {
-                        Some(hold) if now < hold.until() => {
+                        Some(hold) if now < hold.deadline() => {
                             if (opens_fence || hold.may_be_closed) && !extended.contains(&at) {
                                 extended.push(at);
                             }
                             // An inherited fence may have closed. An order that has waited for half
                             // a hold opens it so briefly that it could close again before the next
                             // beacon. So keep reopening it until a fresh order arrives.
-                            hold.may_be_closed &= until.since(now) < self.timing.hold() / 2;
-                            hold.renew(until, term);
-                            self.actions
-                                .push_back(GuardAction::Report(Report::Vip(id, hold.report())));
+                            hold.may_be_closed &=
+                                until.since(now) < self.timing.vip_hold_time() / 2;
+                            hold.extend_deadline(until, term);
+                            self.actions.push_back(GuardAction::Report(Report::Vip(
+                                id,
+                                hold.to_held_report(),
+                            )));
                         }
                         // A renewal after the deadline has no effect. The guard is about to remove
                         // the addresses.
@@ -619,12 +627,12 @@ impl Guard {
                 }
                 // A changed ring makes the renewal due, which adapts rules, routes and addresses.
                 VipOrder::SetRing(ring) => {
-                    let before = vip.ring();
+                    let before = vip.ring_position();
                     vip.ring = ring;
-                    if vip.ring() != before {
+                    if vip.ring_position() != before {
                         self.renewal_due = now;
                     }
-                    has_new_ring |= vip.has_hold() && vip.ring().next != before.next;
+                    has_new_ring |= vip.has_hold() && vip.ring_position().next != before.next;
                 }
                 VipOrder::Route { until } => {
                     if std::mem::replace(&mut vip.routed_until, until).is_some() != until.is_some()
@@ -634,7 +642,7 @@ impl Guard {
                 }
                 VipOrder::SetPeer(peer) => {
                     vip.spread_check = SpreadCheck::new(peer);
-                    self.quick_round_at = Some(now);
+                    self.quick_attempt_at = Some(now);
                 }
                 VipOrder::Reset(reset) => resets.push(GuardAction::CountConnections(at, reset)),
                 VipOrder::Announce { restart } => vip.announce_again(restart, now),
@@ -673,15 +681,15 @@ impl Guard {
         self.steps.extend(resets.into_iter().map(PlannedStep::Act));
     }
 
-    fn take_step(&mut self, step: PlannedStep, now: Time) {
+    fn execute_planned_step(&mut self, step: PlannedStep, now: Time) {
         match step {
             PlannedStep::Act(action) => self.actions.push_back(action),
             PlannedStep::Probe(vip, target, requested_at) => {
-                self.probe(vip, target, requested_at, now);
+                self.plan_address_probes(vip, target, requested_at, now);
             }
             PlannedStep::ReportProbed(vip, requested_at) => {
-                let competitors = self.vips[vip].take_competitors(now);
-                self.report(
+                let competitors = self.vips[vip].take_recent_competing_probers(now);
+                self.queue_report_to_daemon(
                     vip,
                     VipReport::Probed {
                         requested_at,
@@ -692,42 +700,60 @@ impl Guard {
             PlannedStep::Announce => {
                 let vips = VipIndex::enumerate(&mut self.vips);
                 let due = vips
-                    .filter_map(|(at, vip)| Some((at, vip.take_announcement(now)?)))
+                    .filter_map(|(at, vip)| Some((at, vip.take_due_announcement(now)?)))
                     .collect();
-                self.act_for(due, GuardAction::Announce);
+                self.queue_action_unless_empty(due, GuardAction::Announce);
             }
-            PlannedStep::Renew => self.renew(now),
-            PlannedStep::Check => self.check(now),
+            PlannedStep::Renew => self.renew_address_lifetimes_if_due(now),
+            PlannedStep::Check => self.run_due_network_checks(now),
 
-            PlannedStep::Inherited(vips) => self.continue_inherited(&vips, now),
-            PlannedStep::Start(new) => self.start(new, now),
+            PlannedStep::Inherited(vips) => self.resume_holds_of_previous_guard(&vips, now),
+            PlannedStep::Start(new) => self.start_acquiring_vips(new, now),
             // Skip the VIPs whose holds have expired since the step was planned: another node may
             // have them by now.
             PlannedStep::OpenFence(vips) => {
-                self.act_for(self.held(&vips, now), GuardAction::OpenFence);
+                self.queue_action_unless_empty(
+                    self.filter_held_vips(&vips, now),
+                    GuardAction::OpenFence,
+                );
             }
             PlannedStep::ExtendFence(vips) => {
-                self.act_for(self.held(&vips, now), GuardAction::ExtendFence);
+                self.queue_action_unless_empty(
+                    self.filter_held_vips(&vips, now),
+                    GuardAction::ExtendFence,
+                );
             }
-            PlannedStep::SuspendFence(vip, is_suspended) => self.suspend_fence(vip, is_suspended),
-            PlannedStep::FenceOpened(vips) => self.add_addresses(self.held(&vips, now)),
+            PlannedStep::SuspendFence(vip, is_suspended) => {
+                self.set_fence_suspended(vip, is_suspended)
+            }
+            PlannedStep::FenceOpened(vips) => {
+                self.plan_adding_addresses(self.filter_held_vips(&vips, now))
+            }
             PlannedStep::AddAddresses(vips) => {
                 self.refused.clear();
-                self.act_for(self.held(&vips, now), GuardAction::AddAddresses);
+                self.queue_action_unless_empty(
+                    self.filter_held_vips(&vips, now),
+                    GuardAction::AddAddresses,
+                );
             }
-            PlannedStep::AddressesAdded { vips, drained } => self.finish_start(&vips, drained),
+            PlannedStep::AddressesAdded { vips, drained } => {
+                self.finish_acquiring_vips(&vips, drained)
+            }
             PlannedStep::Confirm(vips) => {
-                for vip in self.held(&vips, now) {
-                    if let Some(report) = self.vips[vip].hold.as_mut().map(|hold| hold.confirm(now))
+                for vip in self.filter_held_vips(&vips, now) {
+                    if let Some(report) = self.vips[vip]
+                        .hold
+                        .as_mut()
+                        .map(|hold| hold.confirm_addresses_added(now))
                     {
-                        self.report(vip, report);
+                        self.queue_report_to_daemon(vip, report);
                     }
                 }
             }
             PlannedStep::ReportRefused(vips) => {
                 let unusable = std::mem::take(&mut self.refused);
                 for vip in vips {
-                    self.report(
+                    self.queue_report_to_daemon(
                         vip,
                         if unusable.contains(&vip) {
                             VipReport::Expired
@@ -738,22 +764,25 @@ impl Guard {
                 }
             }
 
-            PlannedStep::Release(released) => self.release(&released, now),
+            PlannedStep::Release(released) => self.release_vips(&released, now),
             PlannedStep::AddToLoopback(mut vips) => {
                 vips.retain(|vip| self.vips[*vip].is_hidden);
-                self.act_for(vips, GuardAction::AddAddresses);
+                self.queue_action_unless_empty(vips, GuardAction::AddAddresses);
             }
             PlannedStep::Hide(vips) => {
                 for vip in &vips {
                     self.vips[*vip].is_hidden = true;
                 }
-                self.then([
+                self.prepend_steps([
                     PlannedStep::Act(GuardAction::UpdateRingRules),
                     PlannedStep::AddToLoopback(vips),
                 ]);
             }
             PlannedStep::Reset => {
-                self.act_for(self.all(|vip| vip.is_hidden), GuardAction::ResetConnections);
+                self.queue_action_unless_empty(
+                    self.vips_matching(|vip| vip.is_hidden),
+                    GuardAction::ResetConnections,
+                );
             }
             PlannedStep::Unhide(vips) => {
                 let hidden = self.stop_draining(&vips);
@@ -766,21 +795,29 @@ impl Guard {
                 }
                 self.remove_from_loopback(drained);
             }
-            PlannedStep::RemovedFromLoopback => _ = self.take_lingering(now),
+            PlannedStep::RemovedFromLoopback => _ = self.record_failed_address_removals(now),
             PlannedStep::EndOverdueHolds => {
-                self.remove(
-                    self.all(|vip| vip.hold.is_some() && !vip.is_held(now)),
+                self.end_holds_and_remove_addresses(
+                    self.vips_matching(|vip| vip.hold.is_some() && !vip.is_held(now)),
                     RemovalReason::Abandoned,
                     now,
                 );
             }
-            PlannedStep::Remove(vips, reason) => self.remove(vips, reason, now),
-            PlannedStep::Removed(ended, reason) => self.finish_removal(ended, reason, now),
-            PlannedStep::Exit => self.exit(now),
+            PlannedStep::Remove(vips, reason) => {
+                self.end_holds_and_remove_addresses(vips, reason, now)
+            }
+            PlannedStep::Removed(ended, reason) => self.finish_address_removal(ended, reason, now),
+            PlannedStep::Exit => self.plan_process_exit(now),
         }
     }
 
-    fn probe(&mut self, vip: VipIndex, target: ProbeTarget, requested_at: Time, now: Time) {
+    fn plan_address_probes(
+        &mut self,
+        vip: VipIndex,
+        target: ProbeTarget,
+        requested_at: Time,
+        now: Time,
+    ) {
         let count = self.vips[vip].config.addresses.len();
         let ranges = (0..count)
             .step_by(ADDRESSES_PER_ACTION)
@@ -812,13 +849,13 @@ impl Guard {
                 },
             ))
         });
-        self.then(
+        self.prepend_steps(
             probes
                 .chain(repeated)
                 .chain([PlannedStep::ReportProbed(vip, requested_at)]),
         );
-        if self.vips[vip].take_ping(now) {
-            self.then(
+        if self.vips[vip].take_due_ping(now) {
+            self.prepend_steps(
                 ranges.map(|range| PlannedStep::Act(GuardAction::Ping(vip, AddressRange(range)))),
             );
         }
@@ -828,7 +865,7 @@ impl Guard {
     /// All are renewed together, so that they end at the same time. The kernel looks for expired
     /// addresses about once a second, and an address that just misses one scan stays that much
     /// longer.
-    fn renew(&mut self, now: Time) {
+    fn renew_address_lifetimes_if_due(&mut self, now: Time) {
         if self.renewal.is_some() {
             return;
         }
@@ -847,7 +884,7 @@ impl Guard {
             .zip([IpAddr::is_ipv4, IpAddr::is_ipv6])
         {
             let has_ring = |vip: &GuardedVip| {
-                vip.ring().next.is_some() && vip.config.addresses.iter().any(is_version)
+                vip.ring_position().next.is_some() && vip.config.addresses.iter().any(is_version)
             };
             if !self.vips.iter().any(has_ring) {
                 packets.misses = 0;
@@ -855,49 +892,50 @@ impl Guard {
         }
         self.vips
             .iter_mut()
-            .for_each(|vip| vip.forget_past_moves(now));
-        let vips = self.all(|vip| vip.is_held(now) || vip.is_hidden);
+            .for_each(|vip| vip.clear_expired_release_timers(now));
+        let vips = self.vips_matching(|vip| vip.is_held(now) || vip.is_hidden);
         self.renewal = (!vips.is_empty()).then(|| (now, vips.clone()));
         self.actions.push_back(GuardAction::Renew(vips));
         // Only a holder sends beacons, so a backup would never see that they leave again.
-        let suspended = self.all(|vip| vip.is_fence_suspended);
-        if self.held(&suspended, now).is_empty() {
+        let suspended = self.vips_matching(|vip| vip.is_fence_suspended);
+        if self.filter_held_vips(&suspended, now).is_empty() {
             for vip in suspended {
-                self.suspend_fence(vip, false);
+                self.set_fence_suspended(vip, false);
             }
         }
     }
 
-    fn suspend_fence(&mut self, vip: VipIndex, is_suspended: bool) {
+    fn set_fence_suspended(&mut self, vip: VipIndex, is_suspended: bool) {
         if self.vips[vip].is_fence_suspended == is_suspended {
             return;
         }
         let interface = &self.vips[vip].config.interface;
-        for other in self.all(|other| other.config.interface == *interface) {
+        for other in self.vips_matching(|other| other.config.interface == *interface) {
             self.vips[other].is_fence_suspended = is_suspended;
         }
         self.actions.push_back(GuardAction::InstallFence);
     }
 
-    fn check(&mut self, now: Time) {
+    fn run_due_network_checks(&mut self, now: Time) {
         let has_ticked = std::mem::take(&mut self.has_ticked);
         if has_ticked {
             // Each change of a ring causes a renewal, and must not make the checks fail sooner.
             self.checks_due = now + LEASE_RENEWAL / 2;
-            self.reachability.tick(now);
+            self.reachability.schedule_end_of_attempt(now);
         }
         if self
             .reachability
-            .round_ends_at
+            .attempt_ends_at
             .take_if(|at| now >= *at)
             .is_some()
         {
             self.actions.push_back(GuardAction::ReadNetworks);
         }
-        let is_quick_attempt = self.quick_round_at.take_if(|at| now >= *at).is_some();
+        let is_quick_attempt = self.quick_attempt_at.take_if(|at| now >= *at).is_some();
         if has_ticked || is_quick_attempt {
-            let mut due = self.all(|vip| has_ticked || vip.spread_check.is_urgent());
-            due.retain(|vip| self.checks_spreading(*vip));
+            let mut due =
+                self.vips_matching(|vip| has_ticked || vip.spread_check.needs_quick_attempt());
+            due.retain(|vip| self.takes_part_in_spread_check(*vip));
             let peers = due
                 .into_iter()
                 .filter_map(|vip| Some((vip, self.vips[vip].spread_check.peer?)));
@@ -906,10 +944,10 @@ impl Guard {
         }
     }
 
-    fn continue_inherited(&mut self, vips: &[VipIndex], now: Time) {
+    fn resume_holds_of_previous_guard(&mut self, vips: &[VipIndex], now: Time) {
         let refused = std::mem::take(&mut self.refused);
-        let continued = without(&self.held(vips, now), &refused);
-        let lost = without(vips, &continued);
+        let continued = vips_except(&self.filter_held_vips(vips, now), &refused);
+        let lost = vips_except(vips, &continued);
         let start = [
             GuardAction::UpdateRingRules,
             GuardAction::Report(Report::Started),
@@ -920,10 +958,10 @@ impl Guard {
             PlannedStep::Confirm(continued),
             PlannedStep::Remove(lost, RemovalReason::NotInherited),
         ];
-        self.then(holds.into_iter().chain(start.map(PlannedStep::Act)));
+        self.prepend_steps(holds.into_iter().chain(start.map(PlannedStep::Act)));
     }
 
-    fn start(&mut self, new: Vec<NewHold>, now: Time) {
+    fn start_acquiring_vips(&mut self, new: Vec<NewHold>, now: Time) {
         let mut vips = Vec::new();
         for NewHold { vip, until, term } in new {
             if self.vips[vip].ended_term == Some(term) {
@@ -933,16 +971,16 @@ impl Guard {
                     self.steps
                         .push_back(PlannedStep::Remove(vec![vip], RemovalReason::Released));
                 } else {
-                    self.report(vip, VipReport::Released);
+                    self.queue_report_to_daemon(vip, VipReport::Released);
                 }
             } else if now >= until {
-                self.report(vip, VipReport::Expired);
+                self.queue_report_to_daemon(vip, VipReport::Expired);
             } else if self.vips[vip]
                 .hold
                 .replace(Hold::new(
                     until,
                     term,
-                    now + self.timing.shortest_lease(),
+                    now + self.timing.min_address_lifetime(),
                     now,
                 ))
                 .is_none()
@@ -953,45 +991,45 @@ impl Guard {
         if !vips.is_empty() {
             // Open the fence before the addresses are added. It closes by itself, and so silences
             // the VIP if the guard hangs in one of the next steps.
-            self.then([
+            self.prepend_steps([
                 PlannedStep::OpenFence(vips.clone()),
                 PlannedStep::FenceOpened(vips),
             ]);
         }
     }
 
-    fn add_addresses(&mut self, vips: Vec<VipIndex>) {
+    fn plan_adding_addresses(&mut self, vips: Vec<VipIndex>) {
         let drained = self.stop_draining(&vips);
         // Install the ring's rules before the addresses. Packets of the old holder's connections
         // arrive as early as those of new clients, and have to be passed on.
         self.actions.push_back(GuardAction::UpdateRingRules);
-        self.then([
+        self.prepend_steps([
             PlannedStep::AddAddresses(vips.clone()),
             PlannedStep::AddressesAdded { vips, drained },
         ]);
     }
 
-    fn finish_start(&mut self, vips: &[VipIndex], drained: Vec<VipIndex>) {
+    fn finish_acquiring_vips(&mut self, vips: &[VipIndex], drained: Vec<VipIndex>) {
         let refused = std::mem::take(&mut self.refused);
-        let added = without(vips, &refused);
-        // `then` puts steps at the front of the queue, so the following groups run in reverse
+        let added = vips_except(vips, &refused);
+        // `prepend_steps` puts steps at the front of the queue, so the following groups run in reverse
         // order.
-        self.then([
+        self.prepend_steps([
             PlannedStep::Remove(refused, RemovalReason::Refused),
             PlannedStep::EndOverdueHolds,
         ]);
         self.remove_from_loopback(drained);
-        self.then([
+        self.prepend_steps([
             PlannedStep::Confirm(added),
             PlannedStep::Act(GuardAction::SendReports),
             PlannedStep::Announce,
         ]);
     }
 
-    fn release(&mut self, released: &BTreeMap<VipIndex, bool>, now: Time) {
+    fn release_vips(&mut self, released: &BTreeMap<VipIndex, bool>, now: Time) {
         // Only a renewal extends the addresses of a hidden VIP, together with the rules that hide them.
         // The daemon repeats its order to a slow guard, and the addresses would outlast the rules.
-        let hidden_before = self.all(|vip| vip.is_hidden);
+        let hidden_before = self.vips_matching(|vip| vip.is_hidden);
         for (at, drain) in released {
             let vip = &mut self.vips[*at];
             vip.hidden_until = Time::ZERO;
@@ -1001,17 +1039,17 @@ impl Guard {
             // A hidden VIP is hidden from ARP. That is impossible for an address owner, whose own
             // address it is.
             if *drain && vip.config.is_owner {
-                self.report(*at, VipReport::NotDraining);
+                self.queue_report_to_daemon(*at, VipReport::NotDraining);
             } else {
                 vip.is_hidden |= drain;
             }
         }
         let vips: Vec<VipIndex> = released.keys().copied().collect();
         let (draining, others): (Vec<_>, _) = vips.iter().partition(|vip| released[*vip]);
-        self.then([
+        self.prepend_steps([
             // The rules hide a hidden VIP before the loopback interface has it.
             PlannedStep::Act(GuardAction::UpdateRingRules),
-            PlannedStep::AddToLoopback(without(&draining, &hidden_before)),
+            PlannedStep::AddToLoopback(vips_except(&draining, &hidden_before)),
             PlannedStep::Remove(vips, RemovalReason::Released),
             PlannedStep::Act(GuardAction::SendReports),
             PlannedStep::EndDraining(others),
@@ -1030,16 +1068,21 @@ impl Guard {
 
     fn remove_from_loopback(&mut self, vips: Vec<VipIndex>) {
         if !vips.is_empty() {
-            self.then([
+            self.prepend_steps([
                 PlannedStep::Act(GuardAction::RemoveFromLoopback(vips)),
                 PlannedStep::RemovedFromLoopback,
             ]);
-            self.await_renewal();
+            self.wait_for_running_address_renewal();
         }
     }
 
     /// Stops holding these VIPs, and plans the removal of their addresses from their interfaces.
-    fn remove(&mut self, vips: Vec<VipIndex>, reason: RemovalReason, now: Time) {
+    fn end_holds_and_remove_addresses(
+        &mut self,
+        vips: Vec<VipIndex>,
+        reason: RemovalReason,
+        now: Time,
+    ) {
         if vips.is_empty() {
             return;
         }
@@ -1064,30 +1107,30 @@ impl Guard {
         // Close the fence first. That works at once, while the removal of addresses can wait for
         // the kernel's lock on the network configuration. Hidden VIPs need no fence, because they
         // are hidden from ARP.
-        self.act_for(
-            without(&vips, &self.all(|vip| vip.is_hidden)),
+        self.queue_action_unless_empty(
+            vips_except(&vips, &self.vips_matching(|vip| vip.is_hidden)),
             GuardAction::CloseFence,
         );
-        self.then([
+        self.prepend_steps([
             PlannedStep::Act(GuardAction::RemoveAddresses(vips)),
             PlannedStep::Removed(ended, reason),
         ]);
-        self.await_renewal();
+        self.wait_for_running_address_renewal();
     }
 
     /// Makes the planned steps wait until the kernel has finished a running renewal of address
     /// lifetimes. Otherwise that renewal could add addresses again after they were removed.
-    fn await_renewal(&mut self) {
+    fn wait_for_running_address_renewal(&mut self) {
         if self.renewal.is_some() {
-            self.then([PlannedStep::Act(GuardAction::AwaitRenewal)]);
+            self.prepend_steps([PlannedStep::Act(GuardAction::AwaitRenewal)]);
         }
     }
 
     /// Returns the VIPs whose addresses the kernel has refused to remove, and records that the
     /// kernel can keep these addresses until their lifetimes end.
-    fn take_lingering(&mut self, now: Time) -> Vec<VipIndex> {
+    fn record_failed_address_removals(&mut self, now: Time) -> Vec<VipIndex> {
         self.refused.iter().for_each(|vip| {
-            self.vips[*vip].lingers_until = Some(now + self.timing.longest_lease());
+            self.vips[*vip].lingers_until = Some(now + self.timing.max_address_lifetime());
         });
         std::mem::take(&mut self.refused)
     }
@@ -1095,13 +1138,13 @@ impl Guard {
     /// Reports the VIPs whose addresses are gone, and resigns from them if the daemon can't. A VIP
     /// that the kernel has refused to remove gets neither report nor resignation, because no peer
     /// may take it over yet.
-    fn finish_removal(
+    fn finish_address_removal(
         &mut self,
         mut ended: Vec<(VipIndex, Option<u32>)>,
         reason: RemovalReason,
         now: Time,
     ) {
-        let kept = self.take_lingering(now);
+        let kept = self.record_failed_address_removals(now);
         if ended
             .iter()
             .any(|(vip, _)| self.vips[*vip].lingers_until.is_some())
@@ -1111,16 +1154,16 @@ impl Guard {
         let all: Vec<VipIndex> = ended.iter().map(|(vip, _)| *vip).collect();
         // Keep the fence of a VIP whose address may still be on the loopback interface, after an
         // earlier removal has failed.
-        let lingering = self.all(|vip| vip.lingers_until.is_some() && !vip.is_hidden);
-        self.act_for(
-            without(&without(&all, &kept), &lingering),
+        let lingering = self.vips_matching(|vip| vip.lingers_until.is_some() && !vip.is_hidden);
+        self.queue_action_unless_empty(
+            vips_except(&vips_except(&all, &kept), &lingering),
             GuardAction::RemoveFence,
         );
         let report = match reason {
             // Read the interfaces first. Their state usually shows the daemon why the kernel has
             // refused the address, and when to try again.
             RemovalReason::Refused => {
-                return self.then([
+                return self.prepend_steps([
                     PlannedStep::Act(GuardAction::ReadInterfaces),
                     PlannedStep::ReportRefused(all),
                 ]);
@@ -1141,7 +1184,7 @@ impl Guard {
                 term,
                 successor: None,
             }));
-            self.report(at, report.clone());
+            self.queue_report_to_daemon(at, report.clone());
         }
         if matches!(
             reason,
@@ -1163,7 +1206,7 @@ impl Guard {
     /// Plans the end of the guard process. The guard removes the fence (the packet filter that
     /// silences VIPs), unless the kernel may still have an address that it refused to remove. It
     /// removes the rules for draining VIPs when other nodes have stopped passing packets here.
-    fn exit(&mut self, now: Time) {
+    fn plan_process_exit(&mut self, now: Time) {
         if self.vips.iter().all(|vip| vip.lingers_until.is_none()) {
             self.actions.push_back(GuardAction::UninstallFence);
         }
@@ -1179,7 +1222,7 @@ impl Guard {
     }
 
     /// Puts steps at the front of the queue, in the given order.
-    fn then(
+    fn prepend_steps(
         &mut self,
         steps: impl IntoIterator<Item = PlannedStep, IntoIter: DoubleEndedIterator>,
     ) {
@@ -1190,27 +1233,27 @@ impl Guard {
     }
 
     /// Queues an action for a list of VIPs, unless the list is empty.
-    fn act_for<T>(&mut self, vips: Vec<T>, action: fn(Vec<T>) -> GuardAction) {
+    fn queue_action_unless_empty<T>(&mut self, vips: Vec<T>, action: fn(Vec<T>) -> GuardAction) {
         if !vips.is_empty() {
             self.actions.push_back(action(vips));
         }
     }
 
-    fn report(&mut self, vip: VipIndex, report: VipReport) {
+    fn queue_report_to_daemon(&mut self, vip: VipIndex, report: VipReport) {
         self.actions.push_back(GuardAction::Report(Report::Vip(
             self.vips[vip].config.id,
             report,
         )));
     }
 
-    fn all(&self, is_wanted: impl Fn(&GuardedVip) -> bool) -> Vec<VipIndex> {
+    fn vips_matching(&self, is_wanted: impl Fn(&GuardedVip) -> bool) -> Vec<VipIndex> {
         VipIndex::all(&self.vips)
             .filter(|vip| is_wanted(&self.vips[*vip]))
             .collect()
     }
 
     /// The VIPs among `vips` that this node holds, and whose deadline has not passed.
-    fn held(&self, vips: &[VipIndex], now: Time) -> Vec<VipIndex> {
+    fn filter_held_vips(&self, vips: &[VipIndex], now: Time) -> Vec<VipIndex> {
         vips.iter()
             .copied()
             .filter(|vip| self.vips[*vip].is_held(now))
@@ -1218,7 +1261,7 @@ impl Guard {
     }
 }
 
-fn without(vips: &[VipIndex], others: &[VipIndex]) -> Vec<VipIndex> {
+fn vips_except(vips: &[VipIndex], others: &[VipIndex]) -> Vec<VipIndex> {
     vips.iter()
         .copied()
         .filter(|vip| !others.contains(vip))

@@ -25,18 +25,18 @@ use crate::model::{Mac, Time, VipId};
 
 /// How long one attempt to reach a neighbour by ARP or ND lasts while no machine has answered and
 /// the result is still open. Otherwise an attempt lasts until the guard's next periodic wake-up.
-const QUICK_ROUND: Duration = Duration::from_millis(50);
+const QUICK_ATTEMPT_TIME: Duration = Duration::from_millis(50);
 /// After this many attempts in a row without an ARP or ND packet from any neighbour, the guard
 /// reports that the interface reaches no machine. With 30 % packet loss, a single machine's answers
 /// are missing in so many attempts once in 800 cases.
-const SILENT_ROUNDS: u32 = 10;
+const SILENT_ATTEMPTS: u32 = 10;
 /// After this many unanswered attempts to reach a neighbour, the guard slows down from
 /// `QUICK_ATTEMPT_TIME` to its normal interval. The daemon has decided by then whether to give up
 /// its VIPs.
-const QUICK_ROUNDS: u32 = 4 * SILENT_ROUNDS;
+const QUICK_ATTEMPTS: u32 = 4 * SILENT_ATTEMPTS;
 /// The neighbour to which the guard sends its regular ARP or ND requests is replaced by another one
 /// after it has been silent for this many attempts.
-const REPLACEMENT_ROUNDS: u32 = 2;
+const REPLACEMENT_ATTEMPTS: u32 = 2;
 /// How often the guard sends an ARP or ND request to a gateway.
 const GATEWAY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a gateway counts as reachable after its last ARP or ND packet.
@@ -66,20 +66,20 @@ pub struct ReachabilityWatch {
     nodes: BTreeSet<Mac>,
     /// What was last reported to the daemon about the gateways of each VIP.
     reported_gateways: BTreeMap<VipId, Option<bool>>,
-    round_began_at: Time,
+    attempt_began_at: Time,
     /// When the current attempt to reach neighbours by ARP or ND ends. `None` if it lasts until the
     /// guard's next periodic wake-up.
-    pub(super) round_ends_at: Option<Time>,
+    pub(super) attempt_ends_at: Option<Time>,
 }
 
 impl ReachabilityWatch {
     /// The MAC addresses of the cluster's other nodes.
-    pub fn nodes(&self) -> &BTreeSet<Mac> {
+    pub fn cluster_node_macs(&self) -> &BTreeSet<Mac> {
         &self.nodes
     }
 
     /// The machines on an interface from which packets have arrived, with their MAC addresses.
-    pub fn machines(
+    pub fn known_neighbours(
         &self,
         interface: InterfaceIndex,
     ) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
@@ -90,26 +90,31 @@ impl ReachabilityWatch {
             .map(|known| (known.address, known.mac))
     }
 
-    pub(super) fn set_nodes(&mut self, nodes: BTreeSet<Mac>, now: Time) {
+    pub(super) fn set_cluster_node_macs(&mut self, nodes: BTreeSet<Mac>, now: Time) {
         for interface in self.interfaces.values_mut() {
-            interface.remove(&nodes);
+            interface.remove_cluster_nodes(&nodes);
         }
         self.nodes = nodes;
-        self.round_ends_at = Some(now);
+        self.attempt_ends_at = Some(now);
     }
 
     /// Adds a machine that another node reaches to those that get the guard's ARP or ND requests,
     /// and starts the next attempt to reach them at once.
-    pub(super) fn try_neighbour(&mut self, interface: InterfaceIndex, address: IpAddr, now: Time) {
+    pub(super) fn add_neighbour_reported_by_peer(
+        &mut self,
+        interface: InterfaceIndex,
+        address: IpAddr,
+        now: Time,
+    ) {
         self.interfaces
             .entry(interface)
             .or_default()
-            .try_neighbour(address);
-        self.round_ends_at = Some(now);
+            .add_neighbour_reported_by_peer(address);
+        self.attempt_ends_at = Some(now);
     }
 
     /// Records an ARP or ND packet from the machine at `address`, which is not a VIP.
-    pub(super) fn record_packet(
+    pub(super) fn record_arp_or_nd_packet(
         &mut self,
         interface: InterfaceIndex,
         address: IpAddr,
@@ -127,15 +132,15 @@ impl ReachabilityWatch {
 
     /// Schedules the end of the current attempt to reach neighbours by ARP or ND: now, or as soon
     /// as they have had time to reply.
-    pub(super) fn tick(&mut self, now: Time) {
-        self.round_ends_at
-            .get_or_insert(now.max(self.round_began_at + QUICK_ROUND));
+    pub(super) fn schedule_end_of_attempt(&mut self, now: Time) {
+        self.attempt_ends_at
+            .get_or_insert(now.max(self.attempt_began_at + QUICK_ATTEMPT_TIME));
     }
 
     /// Ends one attempt to reach the neighbours and gateways of all interfaces by ARP or ND.
     /// Returns the reports to the daemon about what has changed, and the requests of the next
     /// attempt.
-    pub(super) fn end_round(
+    pub(super) fn end_attempt(
         &mut self,
         networks: &[Network],
         vips: &[GuardedVip],
@@ -155,7 +160,8 @@ impl ReachabilityWatch {
             let addresses: Vec<IpAddr> = own().flat_map(|vip| &vip.addresses).copied().collect();
             let gateways = network.gateways.iter().flatten().copied();
             let gateways = gateways.filter(|gateway| !is_vip(gateway));
-            let mut requests = interface.gateways_to_ask(gateways.clone(), &addresses, now);
+            let mut requests =
+                interface.take_gateways_due_for_request(gateways.clone(), &addresses, now);
             // Use quick attempts until a gateway has answered, because this node may preempt only
             // after that.
             is_any_unclear |=
@@ -169,27 +175,27 @@ impl ReachabilityWatch {
                     }
                 }
             }
-            if (1..=SILENT_ROUNDS).contains(&interface.silent) {
+            if (1..=SILENT_ATTEMPTS).contains(&interface.silent) {
                 let neighbours = network.neighbours.iter().copied();
                 for (address, mac) in neighbours.chain(gateways.map(|gateway| (gateway, None))) {
                     let is_node = mac.is_some_and(|mac| self.nodes.contains(&mac));
                     if !is_node && !is_vip(&address) {
-                        interface.suggest(address, mac);
+                        interface.add_unconfirmed_neighbour(address, mac);
                     }
                 }
             }
-            if let Some(Answering(address)) = interface.end_round() {
+            if let Some(Answering(address)) = interface.end_attempt() {
                 actions.extend(own().map(|vip| report(vip, VipReport::Neighbour { address })));
             }
             if interface.silent == 1 {
                 actions.push(GuardAction::ReadRoutes);
             }
-            is_any_unclear |= interface.is_unclear();
-            requests.extend(interface.to_ask());
+            is_any_unclear |= interface.is_undecided();
+            requests.extend(interface.neighbours_to_probe());
             actions.push(GuardAction::Ask(network.interface, requests));
         }
-        self.round_began_at = now;
-        self.round_ends_at = is_any_unclear.then(|| now + QUICK_ROUND);
+        self.attempt_began_at = now;
+        self.attempt_ends_at = is_any_unclear.then(|| now + QUICK_ATTEMPT_TIME);
         actions
     }
 }
@@ -221,7 +227,7 @@ struct Gateway {
 
 impl Gateway {
     /// The gateway's MAC address, if it has answered within the last `time`.
-    fn mac_within(&self, time: Duration, now: Time) -> Option<Mac> {
+    fn mac_if_answered_within(&self, time: Duration, now: Time) -> Option<Mac> {
         self.answer
             .filter(|(at, _)| now.since(*at) < time)
             .map(|(_, mac)| mac)
@@ -246,7 +252,7 @@ struct Neighbour {
 impl Reachability {
     fn record_packet(&mut self, address: IpAddr, mac: Mac) {
         self.known.retain(|known| known.address != address);
-        self.make_room();
+        self.evict_oldest_neighbour_if_full();
         self.known.insert(
             0,
             Neighbour {
@@ -259,7 +265,7 @@ impl Reachability {
 
     /// Updates the list of gateways to those `present` in the routes, and returns the ones whose
     /// next ARP or ND request is due. Only gateways of the IP versions of `vips` are kept.
-    fn gateways_to_ask(
+    fn take_gateways_due_for_request(
         &mut self,
         present: impl Iterator<Item = IpAddr>,
         vips: &[IpAddr],
@@ -282,7 +288,10 @@ impl Reachability {
             gateway.due_at = now + GATEWAY_INTERVAL;
             // Ask by broadcast if the gateway has been silent for a while, because its MAC address
             // may have changed.
-            (*address, gateway.mac_within(GATEWAY_TIMEOUT / 3, now))
+            (
+                *address,
+                gateway.mac_if_answered_within(GATEWAY_TIMEOUT / 3, now),
+            )
         };
         due.map(ask).collect()
     }
@@ -299,7 +308,11 @@ impl Reachability {
                 .iter()
                 .filter(|(address, _)| address.is_ipv4() == is_ipv4);
             gateways
-                .map(|(_, gateway)| gateway.mac_within(GATEWAY_TIMEOUT, now).is_some())
+                .map(|(_, gateway)| {
+                    gateway
+                        .mac_if_answered_within(GATEWAY_TIMEOUT, now)
+                        .is_some()
+                })
                 .max()
         });
         answers.min()
@@ -307,7 +320,7 @@ impl Reachability {
 
     /// If the list of known neighbours is full, removes the one that has been silent longest, but
     /// never the one that gets the guard's regular requests.
-    fn make_room(&mut self) {
+    fn evict_oldest_neighbour_if_full(&mut self) {
         if self.known.len() >= MAX_KNOWN {
             let oldest = self
                 .known
@@ -319,7 +332,7 @@ impl Reachability {
 
     /// Adds a machine that may be on the network to the known neighbours, unless it is known
     /// already or the list is full.
-    fn suggest(&mut self, address: IpAddr, mac: Option<Mac>) {
+    fn add_unconfirmed_neighbour(&mut self, address: IpAddr, mac: Option<Mac>) {
         if self.known.len() < MAX_KNOWN && self.known.iter().all(|known| known.address != address) {
             self.known.push(Neighbour {
                 address,
@@ -329,15 +342,15 @@ impl Reachability {
         }
     }
 
-    fn try_neighbour(&mut self, address: IpAddr) {
-        self.make_room();
-        self.suggest(address, None);
-        self.silent = self.silent.min(SILENT_ROUNDS);
+    fn add_neighbour_reported_by_peer(&mut self, address: IpAddr) {
+        self.evict_oldest_neighbour_if_full();
+        self.add_unconfirmed_neighbour(address, None);
+        self.silent = self.silent.min(SILENT_ATTEMPTS);
     }
 
     /// Removes the neighbours with these MAC addresses, which have turned out to be nodes of the
     /// cluster.
-    fn remove(&mut self, macs: &BTreeSet<Mac>) {
+    fn remove_cluster_nodes(&mut self, macs: &BTreeSet<Mac>) {
         self.known
             .retain(|known| known.mac.is_none_or(|mac| !macs.contains(&mac)));
         self.chosen = self
@@ -347,7 +360,7 @@ impl Reachability {
 
     /// Ends one attempt to reach this interface's neighbours by ARP or ND. Returns the result for
     /// the daemon if it has changed.
-    fn end_round(&mut self) -> Option<Answering> {
+    fn end_attempt(&mut self) -> Option<Answering> {
         let heard = |address: Option<IpAddr>| {
             self.known
                 .iter()
@@ -361,7 +374,7 @@ impl Reachability {
         match self.known.iter().find(|neighbour| neighbour.heard) {
             Some(latest) => {
                 self.silent = 0;
-                if self.chosen.is_none() || self.chosen_silent >= REPLACEMENT_ROUNDS {
+                if self.chosen.is_none() || self.chosen_silent >= REPLACEMENT_ATTEMPTS {
                     self.chosen = Some(latest.address);
                     self.chosen_silent = 0;
                 }
@@ -371,19 +384,19 @@ impl Reachability {
         self.known
             .iter_mut()
             .for_each(|neighbour| neighbour.heard = false);
-        if self.silent >= SILENT_ROUNDS {
+        if self.silent >= SILENT_ATTEMPTS {
             self.chosen = None;
         }
         // At the start, the daemon gets no result until all machines had time to answer.
         let is_known =
-            self.chosen.is_some() || self.silent >= SILENT_ROUNDS || self.reported.is_some();
+            self.chosen.is_some() || self.silent >= SILENT_ATTEMPTS || self.reported.is_some();
         let answering = Answering(self.chosen);
         (is_known && self.reported != Some(answering)).then(|| *self.reported.insert(answering))
     }
 
     /// The neighbours that get an ARP or ND request in the next attempt, each with its MAC address
     /// if the request should go by unicast.
-    fn to_ask(&self) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
+    fn neighbours_to_probe(&self) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
         let is_silent = self.silent > 0;
         let chosen = self.chosen;
         // Ask by broadcast in every second silent attempt, because a machine's MAC address may have
@@ -400,8 +413,8 @@ impl Reachability {
 
     /// Whether the interface's known neighbours have fallen silent only recently, so that the guard
     /// keeps sending them ARP or ND requests in quick succession.
-    fn is_unclear(&self) -> bool {
-        !self.known.is_empty() && (1..QUICK_ROUNDS).contains(&self.silent)
+    fn is_undecided(&self) -> bool {
+        !self.known.is_empty() && (1..QUICK_ATTEMPTS).contains(&self.silent)
     }
 }
 
@@ -422,11 +435,18 @@ mod tests {
     ) -> Vec<Option<IpAddr>> {
         let mut reports = Vec::new();
         for _ in 0..count {
-            let asked: Vec<IpAddr> = interface.to_ask().map(|(address, _)| address).collect();
+            let asked: Vec<IpAddr> = interface
+                .neighbours_to_probe()
+                .map(|(address, _)| address)
+                .collect();
             for address in asked.iter().filter(|address| answering.contains(address)) {
                 interface.record_packet(*address, MAC);
             }
-            reports.extend(interface.end_round().map(|Answering(neighbour)| neighbour));
+            reports.extend(
+                interface
+                    .end_attempt()
+                    .map(|Answering(neighbour)| neighbour),
+            );
         }
         reports
     }
@@ -437,12 +457,12 @@ mod tests {
         interface.record_packet(CLIENT, MAC);
         assert_eq!(run_attempts(&mut interface, 1, &[]), [Some(CLIENT)]);
         assert_eq!(run_attempts(&mut interface, 100, &[CLIENT]), []);
-        assert!(!interface.is_unclear());
-        assert_eq!(run_attempts(&mut interface, SILENT_ROUNDS - 1, &[]), []);
-        assert!(interface.is_unclear());
+        assert!(!interface.is_undecided());
+        assert_eq!(run_attempts(&mut interface, SILENT_ATTEMPTS - 1, &[]), []);
+        assert!(interface.is_undecided());
         assert_eq!(run_attempts(&mut interface, 1, &[]), [None]);
-        assert_eq!(run_attempts(&mut interface, QUICK_ROUNDS, &[]), []);
-        assert!(!interface.is_unclear(), "the rounds slow down");
+        assert_eq!(run_attempts(&mut interface, QUICK_ATTEMPTS, &[]), []);
+        assert!(!interface.is_undecided(), "the attempts slow down");
         assert_eq!(run_attempts(&mut interface, 2, &[CLIENT]), [Some(CLIENT)]);
     }
 
@@ -450,7 +470,7 @@ mod tests {
     fn when_the_chosen_machine_is_switched_off_another_one_takes_its_place() {
         let mut interface = Reachability::default();
         interface.record_packet(CLIENT, MAC);
-        interface.suggest(GATEWAY, None);
+        interface.add_unconfirmed_neighbour(GATEWAY, None);
         assert_eq!(
             run_attempts(&mut interface, 10, &[CLIENT, GATEWAY]),
             [Some(CLIENT)]
@@ -465,21 +485,21 @@ mod tests {
     fn a_machine_that_another_node_reaches_is_asked_at_once() {
         let mut interface = Reachability::default();
         assert_eq!(
-            run_attempts(&mut interface, QUICK_ROUNDS, &[GATEWAY]),
+            run_attempts(&mut interface, QUICK_ATTEMPTS, &[GATEWAY]),
             [None],
             "it knows no machine"
         );
-        interface.try_neighbour(GATEWAY);
-        assert!(interface.is_unclear());
+        interface.add_neighbour_reported_by_peer(GATEWAY);
+        assert!(interface.is_undecided());
         assert_eq!(run_attempts(&mut interface, 1, &[GATEWAY]), [Some(GATEWAY)]);
     }
 
     #[test]
     fn nodes_of_the_cluster_do_not_count() {
         let mut watch = ReachabilityWatch::default();
-        watch.record_packet(InterfaceIndex(0), CLIENT, MAC, Time::ZERO);
-        watch.set_nodes([MAC].into(), Time::ZERO);
-        watch.record_packet(InterfaceIndex(0), GATEWAY, MAC, Time::ZERO);
+        watch.record_arp_or_nd_packet(InterfaceIndex(0), CLIENT, MAC, Time::ZERO);
+        watch.set_cluster_node_macs([MAC].into(), Time::ZERO);
+        watch.record_arp_or_nd_packet(InterfaceIndex(0), GATEWAY, MAC, Time::ZERO);
         assert!(watch.interfaces[&InterfaceIndex(0)].known.is_empty());
     }
 
@@ -488,7 +508,7 @@ mod tests {
         let mut interface = Reachability::default();
         interface.record_packet(CLIENT, MAC);
         assert_eq!(run_attempts(&mut interface, 1, &[]), [Some(CLIENT)]);
-        interface.remove(&[MAC].into());
+        interface.remove_cluster_nodes(&[MAC].into());
         assert_eq!(run_attempts(&mut interface, 1, &[]), [None]);
     }
 
@@ -498,7 +518,7 @@ mod tests {
         for host in 0..=255 {
             interface.record_packet(IpAddr::from([192, 0, 2, host]), MAC);
         }
-        interface.try_neighbour(IpAddr::from([198, 51, 100, 1]));
+        interface.add_neighbour_reported_by_peer(IpAddr::from([198, 51, 100, 1]));
         assert_eq!(interface.known.len(), MAX_KNOWN);
         assert_eq!(
             run_attempts(&mut interface, 2, &[]).len(),
@@ -507,7 +527,7 @@ mod tests {
         );
         assert!(
             interface
-                .to_ask()
+                .neighbours_to_probe()
                 .any(|(address, _)| address == IpAddr::from([198, 51, 100, 1]))
         );
     }

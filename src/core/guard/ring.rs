@@ -47,11 +47,15 @@ impl Shares {
     /// Assigns each hash bucket to a node; empty without nodes. The shares differ by one bucket at
     /// most, and when a node comes or goes, few buckets of the others move (Eisenbud and others:
     /// Maglev, NSDI 2016, section 3.4).
-    pub fn buckets(&self) -> Vec<Mac> {
+    pub fn assign_hash_buckets(&self) -> Vec<Mac> {
         let mut buckets = vec![None; BUCKETS];
         // Each node walks through all buckets in an order of its own, and takes the next free one
         // in its turn.
-        let mut walks: Vec<_> = self.nodes.iter().map(|mac| (*mac, walk(*mac))).collect();
+        let mut walks: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|mac| (*mac, bucket_preference_order(*mac)))
+            .collect();
         for turn in (0..walks.len()).cycle().take(BUCKETS) {
             let (mac, walk) = &mut walks[turn];
             if let Some(free) = walk.find(|bucket| buckets[*bucket].is_none()) {
@@ -64,7 +68,7 @@ impl Shares {
 
 /// The order in which a node picks hash buckets in Maglev hashing: a permutation of all buckets
 /// that depends only on the node's MAC address.
-fn walk(Mac(mac): Mac) -> impl Iterator<Item = usize> {
+fn bucket_preference_order(Mac(mac): Mac) -> impl Iterator<Item = usize> {
     let mix = |hash: u64, byte: &u8| {
         (hash ^ u64::from(*byte))
             .wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -85,7 +89,7 @@ mod tests {
             nodes: (0..nodes).map(|n| Mac([2, 0, 0, 0, 0, n])).collect(),
             ..Shares::default()
         }
-        .buckets()
+        .assign_hash_buckets()
     }
 
     #[test]

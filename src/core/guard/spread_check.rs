@@ -13,9 +13,9 @@ const MISSES: u32 = 4;
 /// How many attempts in quick succession test whether packets from a new peer arrive here. They are
 /// quick because a node waits for the result before it serves clients. Their failures don't count:
 /// the peer may still be installing its rules.
-const QUICK_ROUNDS: u32 = 2;
+const QUICK_ATTEMPTS: u32 = 2;
 /// The time between the first, quick attempts to test whether packets from a new peer arrive here.
-pub(super) const QUICK_ROUND: Duration = Duration::from_millis(50);
+pub(super) const QUICK_ATTEMPT_TIME: Duration = Duration::from_millis(50);
 
 /// The state of one VIP's spread check: a test with datagrams that a peer node sends back, which
 /// shows whether the VIP's packets arrive here when that peer passes them on.
@@ -23,7 +23,7 @@ pub(super) const QUICK_ROUND: Duration = Duration::from_millis(50);
 pub(super) struct SpreadCheck {
     /// The node that passes packets on to this one, or would do so after a move.
     pub(super) peer: Option<Mac>,
-    rounds: u32,
+    attempts: u32,
     misses: u32,
     reported: Option<Reached>,
 }
@@ -38,19 +38,19 @@ impl SpreadCheck {
 
     /// Whether the next test datagrams should be sent before the regular interval has passed,
     /// because the peer is new and there is no result yet.
-    pub(super) fn is_urgent(&self) -> bool {
-        self.peer.is_some() && self.reported.is_none() && self.rounds < QUICK_ROUNDS
+    pub(super) fn needs_quick_attempt(&self) -> bool {
+        self.peer.is_some() && self.reported.is_none() && self.attempts < QUICK_ATTEMPTS
     }
 
     /// Records which test datagrams the peer has sent back in one attempt. Returns the check's
     /// overall result if that has changed.
-    pub(super) fn record(&mut self, reached: Reached) -> Option<Reached> {
+    pub(super) fn record_attempt(&mut self, reached: Reached) -> Option<Reached> {
         if reached == Reached::ByAll {
             self.misses = 0;
-        } else if !self.is_urgent() {
+        } else if !self.needs_quick_attempt() {
             self.misses = self.misses.saturating_add(1);
         }
-        self.rounds = self.rounds.saturating_add(1);
+        self.attempts = self.attempts.saturating_add(1);
         let is_known = reached == Reached::ByAll || self.misses >= MISSES;
         let is_new = is_known && self.reported != Some(reached);
         let verdict = is_new.then_some(reached);
@@ -74,18 +74,18 @@ impl RingPackets {
     /// Whether the host's firewall drops the packets that this node passes on to other nodes. That
     /// takes two checks in which none has left, because one can miss a packet that is still on its
     /// way.
-    pub(super) fn are_dropped(self) -> bool {
+    pub(super) fn are_dropped_by_firewall(self) -> bool {
         self.misses > 1
     }
 
     /// Records whether any packet that this node has passed on to another node has left the host
     /// since the last check. Returns whether the daemon needs a report.
-    pub(super) fn record(&mut self, have_left: bool) -> bool {
+    pub(super) fn record_whether_packets_left(&mut self, have_left: bool) -> bool {
         if have_left {
             return std::mem::take(self).is_reported;
         }
         self.misses = self.misses.saturating_add(1);
-        self.is_reported |= self.are_dropped();
-        self.are_dropped()
+        self.is_reported |= self.are_dropped_by_firewall();
+        self.are_dropped_by_firewall()
     }
 }

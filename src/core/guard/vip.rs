@@ -103,7 +103,7 @@ impl GuardedVip {
             routed_until,
         } = config.inherited;
         Self {
-            hold: hold.map(|hold| Hold::inherit(hold, leased_until, now)),
+            hold: hold.map(|hold| Hold::from_previous_guard(hold, leased_until, now)),
             ended_term: None,
             is_hidden: is_hidden && hold.is_none() && !config.is_owner,
             hidden_until: Time::ZERO,
@@ -133,7 +133,7 @@ impl GuardedVip {
     }
 
     /// Whether the kernel has the addresses, but must not answer ARP requests for them.
-    pub fn needs_hiding(&self) -> bool {
+    pub fn needs_hiding_from_arp(&self) -> bool {
         self.is_hidden
             || self.lingers_until.is_some() && self.hold.is_none() && !self.config.is_owner
     }
@@ -142,14 +142,14 @@ impl GuardedVip {
     /// nodes. It does while it drains, here or on other nodes, and just after it has left this
     /// node.
     pub fn needs_ring_rules(&self) -> bool {
-        self.is_hidden || self.left_at.is_some() || self.ring().next.is_some()
+        self.is_hidden || self.left_at.is_some() || self.ring_position().next.is_some()
     }
 
     /// The kinds of TCP connections in the daemon's order `reset` that may be reset in the VIP's
     /// present state. Local clients of the VIP are reset only while this node has the addresses,
     /// because otherwise their connections to the holder still work. Local servers' connections are
     /// not reset while this node holds the VIP, because such an order is from before the takeover.
-    pub fn applicable(&self, reset: Reset) -> Reset {
+    pub fn applicable_resets(&self, reset: Reset) -> Reset {
         reset
             & Reset {
                 stranded: self.has_hold() || self.is_hidden,
@@ -160,7 +160,7 @@ impl GuardedVip {
 
     /// This node's place in the VIP's ring, the chain of nodes that pass each other the packets of
     /// their connections. A node that neither holds nor drains the VIP is in no ring.
-    pub fn ring(&self) -> Ring {
+    pub fn ring_position(&self) -> Ring {
         if self.hold.is_some() || self.is_hidden {
             self.ring
         } else {
@@ -189,7 +189,7 @@ impl GuardedVip {
         Some(hold.fence_closes_at.since(now))
     }
 
-    pub(super) fn forget_past_moves(&mut self, now: Time) {
+    pub(super) fn clear_expired_release_timers(&mut self, now: Time) {
         self.left_at
             .take_if(|left_at| now.since(*left_at) >= LATE_PACKETS);
         self.lingers_until.take_if(|until| now >= *until);
@@ -200,22 +200,22 @@ impl GuardedVip {
     pub(super) fn announce_again(&mut self, restart: bool, now: Time) {
         self.hold
             .iter_mut()
-            .for_each(|hold| hold.announcements.repeat(restart, now));
+            .for_each(|hold| hold.announcements.restart_series(restart, now));
     }
 
     /// If a gratuitous ARP or ND announcement of the VIP is due, counts it as sent and returns
     /// whether it is the first one since the takeover. Otherwise returns `None`.
-    pub(super) fn take_announcement(&mut self, now: Time) -> Option<bool> {
+    pub(super) fn take_due_announcement(&mut self, now: Time) -> Option<bool> {
         let hold = self
             .hold
             .as_mut()
             .filter(|hold| now < hold.until && now >= hold.announcements.next_at)?;
-        Some(hold.announcements.sent(now))
+        Some(hold.announcements.record_sent(now))
     }
 
     /// Returns whether ICMP echo requests to the VIP are due, and if so counts them as sent.
-    pub(super) fn take_ping(&mut self, now: Time) -> bool {
-        let is_due = !is_within(self.pinged_at, PING_INTERVAL, now);
+    pub(super) fn take_due_ping(&mut self, now: Time) -> bool {
+        let is_due = !is_more_recent_than(self.pinged_at, PING_INTERVAL, now);
         if is_due {
             self.pinged_at = Some(now);
         }
@@ -225,23 +225,23 @@ impl GuardedVip {
     pub(super) fn record_echo_reply(&mut self, now: Time) {
         // Ignore the reply unless a request was sent recently. It may have waited in the socket for
         // long, and then says nothing about now.
-        if is_within(self.pinged_at, PING_VALIDITY, now) {
+        if is_more_recent_than(self.pinged_at, PING_VALIDITY, now) {
             self.ping_answered_at = Some(now);
         }
     }
 
     /// Whether a machine that answers ARP or ND for the VIP also answers ICMP, and so really uses
     /// the address; see [`VipReport::Answered`].
-    pub(super) fn is_answered_by_ip(&self, now: Time) -> bool {
+    pub(super) fn has_recent_ping_reply(&self, now: Time) -> bool {
         // While the VIP drains here, the kernel drops ICMP replies from its address, because that
         // is a local one. So assume a reply. If that delays a takeover for long, the daemon ends
         // the draining (R16 of `PROTOCOL.md`).
-        self.is_hidden || is_within(self.ping_answered_at, PING_VALIDITY, now)
+        self.is_hidden || is_more_recent_than(self.ping_answered_at, PING_VALIDITY, now)
     }
 
     /// Records that another machine has sent an ARP or ND probe for the VIP, and so may be about to
     /// take it.
-    pub(super) fn record_competitor(&mut self, mac: Mac, now: Time) {
+    pub(super) fn record_competing_probe(&mut self, mac: Mac, now: Time) {
         self.competitors.insert(mac, now);
         if self.competitors.len() > MAX_COMPETITORS {
             self.competitors.pop_last();
@@ -250,7 +250,7 @@ impl GuardedVip {
 
     /// Returns the MAC addresses of the machines that have just sent ARP or ND probes for the VIP,
     /// and clears the list.
-    pub(super) fn take_competitors(&mut self, now: Time) -> Vec<Mac> {
+    pub(super) fn take_recent_competing_probers(&mut self, now: Time) -> Vec<Mac> {
         let all = std::mem::take(&mut self.competitors).into_iter();
         all.filter(|(_, at)| now.since(*at) < COMPETITOR_MEMORY)
             .map(|(mac, _)| mac)
@@ -267,18 +267,18 @@ impl GuardedVip {
     /// Records that the fence (the packet filter for hung nodes) has blocked the VIP although the
     /// daemon keeps renewing it. Returns whether that has happened so often that the fence should
     /// be suspended.
-    pub(super) fn is_blocked_too_often(&mut self, now: Time) -> bool {
-        count_recent(&mut self.blocks, BLOCK_PERIOD, now) >= MAX_BLOCKS
+    pub(super) fn record_fence_block(&mut self, now: Time) -> bool {
+        record_and_count_recent(&mut self.blocks, BLOCK_PERIOD, now) >= MAX_BLOCKS
     }
 }
 
 /// Whether `time` is less than `period` ago.
-fn is_within(time: Option<Time>, period: Duration, now: Time) -> bool {
+fn is_more_recent_than(time: Option<Time>, period: Duration, now: Time) -> bool {
     time.is_some_and(|time| now.since(time) < period)
 }
 
 /// Adds `now` to the times, removes those older than `period`, and counts the rest.
-pub fn count_recent(times: &mut Vec<Time>, period: Duration, now: Time) -> usize {
+pub fn record_and_count_recent(times: &mut Vec<Time>, period: Duration, now: Time) -> usize {
     times.retain(|time| now.since(*time) <= period);
     times.push(now);
     times.len()
@@ -332,7 +332,7 @@ impl Hold {
     /// Continues to hold a VIP that the previous guard process held. The daemon may have hung since
     /// it started this guard, so the fence (the packet filter for hung nodes) closes no later than
     /// it would have before. Only a renewal by the daemon extends that time.
-    fn inherit(inherited: InheritedHold, leased_until: Time, now: Time) -> Self {
+    fn from_previous_guard(inherited: InheritedHold, leased_until: Time, now: Time) -> Self {
         let hold = Self::new(inherited.until, inherited.term, leased_until, now);
         let fence_closes_at = hold.fence_closes_at.min(inherited.fence_closes_at);
         Self {
@@ -344,25 +344,25 @@ impl Hold {
 
     /// Starts the gratuitous ARP or ND announcements after the kernel has added the VIP's
     /// addresses, and returns the report for the daemon.
-    pub(super) fn confirm(&mut self, now: Time) -> VipReport {
+    pub(super) fn confirm_addresses_added(&mut self, now: Time) -> VipReport {
         self.announcements = Announcements::start(now);
-        self.report()
+        self.to_held_report()
     }
 
-    pub(super) fn until(&self) -> Time {
+    pub(super) fn deadline(&self) -> Time {
         self.until
     }
 
     /// Moves the time at which the guard removes the VIP's addresses to `until`, but never back,
     /// and not beyond the addresses' lifetime in the kernel.
-    pub(super) fn renew(&mut self, until: Time, term: u32) {
+    pub(super) fn extend_deadline(&mut self, until: Time, term: u32) {
         self.ordered_until = self.ordered_until.max(until);
         self.fence_closes_at = self.fence_closes_at.max(until + FENCE_MARGIN);
         self.until = self.ordered_until.min(self.leased_until);
         self.term = term;
     }
 
-    pub(super) fn report(&self) -> VipReport {
+    pub(super) fn to_held_report(&self) -> VipReport {
         VipReport::Held {
             until: self.until,
             term: self.term,
@@ -372,17 +372,21 @@ impl Hold {
     /// Records that the kernel has renewed the lifetime of the VIP's addresses. The old lifetime
     /// may have cut the daemon's deadline short, as happens after a process pause. Then the
     /// deadline is extended, and a report for the daemon is returned.
-    pub(super) fn lease_renewed(&mut self, leased_until: Time, now: Time) -> Option<VipReport> {
+    pub(super) fn record_address_lifetime_renewal(
+        &mut self,
+        leased_until: Time,
+        now: Time,
+    ) -> Option<VipReport> {
         self.leased_until = self.leased_until.max(leased_until);
         (now < self.until && self.until < self.ordered_until).then(|| {
             self.until = self.ordered_until.min(self.leased_until);
-            self.report()
+            self.to_held_report()
         })
     }
 
     /// Records whether a check has found the VIP's fence (the packet filter for hung nodes) open.
     /// Returns whether enough checks in a row have found it closed to count the VIP as blocked.
-    pub(super) fn is_blocked(&mut self, fence_is_open: bool) -> bool {
+    pub(super) fn record_fence_check(&mut self, fence_is_open: bool) -> bool {
         self.closed_checks = if fence_is_open {
             0
         } else {
@@ -419,7 +423,7 @@ impl Announcements {
     ///
     /// A series that has just started continues, unless `restart` is set. Otherwise two holders
     /// that react to each other's announcements would announce without end.
-    pub(super) fn repeat(&mut self, restart: bool, now: Time) {
+    pub(super) fn restart_series(&mut self, restart: bool, now: Time) {
         if restart || now.since(self.series_started) >= SERIES_INTERVAL {
             *self = Self {
                 is_first: self.is_first,
@@ -428,13 +432,13 @@ impl Announcements {
         }
     }
 
-    pub(super) fn next_at(&self) -> Time {
+    pub(super) fn next_due_at(&self) -> Time {
         self.next_at
     }
 
     /// Schedules the next gratuitous ARP or ND announcement after one was sent. Returns whether the
     /// sent one was the first since the takeover.
-    pub(super) fn sent(&mut self, now: Time) -> bool {
+    pub(super) fn record_sent(&mut self, now: Time) -> bool {
         self.sent_in_series += 1;
         self.next_at = match ANNOUNCEMENTS.get(self.sent_in_series) {
             Some(offset) => (self.series_started + *offset).max(now),
@@ -473,31 +477,31 @@ mod tests {
     #[test]
     fn a_renewal_moves_the_deadline_forward_up_to_the_end_of_the_lease() {
         let mut hold = Hold::new(after(300), 1, after(1900), START);
-        hold.renew(after(400), 2);
+        hold.extend_deadline(after(400), 2);
         assert_eq!(
-            hold.report(),
+            hold.to_held_report(),
             VipReport::Held {
                 until: after(400),
                 term: 2
             }
         );
-        hold.renew(after(350), 2);
+        hold.extend_deadline(after(350), 2);
         assert_eq!(
-            hold.until(),
+            hold.deadline(),
             after(400),
             "an earlier deadline changes nothing"
         );
-        hold.renew(after(10_000), 2);
-        assert_eq!(hold.until(), after(1900));
+        hold.extend_deadline(after(10_000), 2);
+        assert_eq!(hold.deadline(), after(1900));
         assert_eq!(
-            hold.lease_renewed(after(2400), after(500)),
+            hold.record_address_lifetime_renewal(after(2400), after(500)),
             Some(VipReport::Held {
                 until: after(2400),
                 term: 2
             })
         );
         assert_eq!(
-            hold.lease_renewed(after(4300), after(2400)),
+            hold.record_address_lifetime_renewal(after(4300), after(2400)),
             None,
             "a hold that has ended stays so"
         );
@@ -515,15 +519,15 @@ mod tests {
     #[test]
     fn the_latest_competitors_are_reported_once_and_only_the_lowest_of_too_many() {
         let mut vip = vip();
-        vip.record_competitor(Mac([1; 6]), after(0));
-        vip.record_competitor(Mac([2; 6]), after(50));
-        assert_eq!(vip.take_competitors(after(100)), [Mac([2; 6])]);
-        assert!(vip.take_competitors(after(100)).is_empty());
+        vip.record_competing_probe(Mac([1; 6]), after(0));
+        vip.record_competing_probe(Mac([2; 6]), after(50));
+        assert_eq!(vip.take_recent_competing_probers(after(100)), [Mac([2; 6])]);
+        assert!(vip.take_recent_competing_probers(after(100)).is_empty());
         (0..=255)
             .rev()
-            .for_each(|number| vip.record_competitor(Mac([number; 6]), after(200)));
+            .for_each(|number| vip.record_competing_probe(Mac([number; 6]), after(200)));
         assert_eq!(
-            vip.take_competitors(after(200)),
+            vip.take_recent_competing_probers(after(200)),
             [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15].map(|n| Mac([n; 6]))
         );
     }
@@ -533,10 +537,10 @@ mod tests {
         let mut announcements = Announcements::start(START);
         let mut times = Vec::new();
         for _ in 0..8 {
-            let at = announcements.next_at();
+            let at = announcements.next_due_at();
             times.push(at.since(START).as_millis());
             assert_eq!(
-                announcements.sent(at),
+                announcements.record_sent(at),
                 times.len() == 1,
                 "only one is the first"
             );
@@ -547,17 +551,17 @@ mod tests {
     #[test]
     fn a_series_of_announcements_is_repeated_at_most_every_second() {
         let mut announcements = Announcements::start(START);
-        announcements.sent(START);
-        announcements.repeat(false, after(5));
+        announcements.record_sent(START);
+        announcements.restart_series(false, after(5));
         assert_eq!(
-            announcements.next_at(),
+            announcements.next_due_at(),
             after(10),
             "the current series continues"
         );
-        announcements.repeat(false, after(1000));
-        assert_eq!(announcements.next_at(), after(1000));
+        announcements.restart_series(false, after(1000));
+        assert_eq!(announcements.next_due_at(), after(1000));
         assert!(
-            !announcements.sent(after(1000)),
+            !announcements.record_sent(after(1000)),
             "this is not the first since the takeover"
         );
     }
@@ -565,10 +569,10 @@ mod tests {
     #[test]
     fn a_series_that_is_started_anew_begins_immediately() {
         let mut announcements = Announcements::start(START);
-        announcements.sent(START);
-        announcements.repeat(true, after(2));
-        assert_eq!(announcements.next_at(), after(2));
-        announcements.sent(after(2));
-        assert_eq!(announcements.next_at(), after(12));
+        announcements.record_sent(START);
+        announcements.restart_series(true, after(2));
+        assert_eq!(announcements.next_due_at(), after(2));
+        announcements.record_sent(after(2));
+        assert_eq!(announcements.next_due_at(), after(12));
     }
 }

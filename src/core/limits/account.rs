@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::division::{Party, divide};
+use super::division::{Party, divide_limit};
 use crate::model::{BackendLoad, BackendShare, LoadReport, MemberId, ServiceId, Time};
 
 /// How long a node has to advertise a reservation before its share of a backend's connection limit
@@ -46,7 +46,7 @@ pub(super) enum Role {
 }
 
 impl Role {
-    fn serves(self) -> bool {
+    fn gets_new_clients(self) -> bool {
         matches!(self, Self::OneOfSeveral | Self::Alone)
     }
 }
@@ -94,30 +94,30 @@ impl Account {
 
     /// Records that this node has advertised that it reserves `reserved` connections of the
     /// backend's limit, which can be 0.
-    pub(super) fn record_notice(&mut self, reserved: u32, now: Time) {
+    pub(super) fn record_advertised_reservation(&mut self, reserved: u32, now: Time) {
         let kept = self.notices.partition_point(|(_, level)| *level < reserved);
         let since = self.notices.get(kept).map_or(now, |(since, _)| *since);
         self.notices.truncate(kept);
         self.notices.push((since, reserved));
-        let due = self.count_due_notices(now);
+        let due = self.count_matured_reservations(now);
         self.notices.drain(..due.saturating_sub(1));
     }
 
-    fn count_due_notices(&self, now: Time) -> usize {
+    fn count_matured_reservations(&self, now: Time) -> usize {
         self.notices
             .partition_point(|(since, _)| *since + NOTICE_TIME <= now)
     }
 
     /// The highest number of connections that this node has advertised as reserved during the whole
     /// last `NOTICE_TIME`. The other nodes have had time to learn of that reservation.
-    fn noticed(&self, now: Time) -> u32 {
-        let due = &self.notices[..self.count_due_notices(now)];
+    fn matured_reservation(&self, now: Time) -> u32 {
+        let due = &self.notices[..self.count_matured_reservations(now)];
         due.last().map_or(0, |(_, level)| *level)
     }
 
     /// Calculates this node's share of the backend's connection limit from its own load and the
     /// reports of its `peers`. Returns the report that this node has to advertise, if any.
-    pub(super) fn update(
+    pub(super) fn update_share(
         &mut self,
         me: MemberId,
         role: Role,
@@ -125,14 +125,14 @@ impl Account {
         now: Time,
     ) -> Option<LoadReport> {
         let open = |peer: &Peer| peer.report.load.open;
-        self.share.elsewhere = sum(peers.iter().map(open));
-        self.share.draining = sum(peers.iter().filter(|peer| !peer.serves).map(open));
-        if std::mem::replace(&mut self.role, role).serves() && !role.serves() {
+        self.share.elsewhere = saturating_sum(peers.iter().map(open));
+        self.share.draining = saturating_sum(peers.iter().filter(|peer| !peer.serves).map(open));
+        if std::mem::replace(&mut self.role, role).gets_new_clients() && !role.gets_new_clients() {
             // A share that was never advertised belongs to the next holder at once.
             self.share.places = 0;
             self.precedence_until = Some(now + PRECEDENCE_TIME);
         }
-        if role.serves() || self.load.waiting == 0 || self.precedence_until <= Some(now) {
+        if role.gets_new_clients() || self.load.waiting == 0 || self.precedence_until <= Some(now) {
             self.precedence_until = None;
         }
         let Some(own_limit) = self.own_limit else {
@@ -143,19 +143,21 @@ impl Account {
                 reserved: self.load.open,
                 ..LoadReport::default()
             };
-            return (!role.serves() && self.load.open > 0).then_some(report);
+            return (!role.gets_new_clients() && self.load.open > 0).then_some(report);
         };
         let limits = peers.iter().map(|peer| peer.report.limit);
         let limit = limits.filter(|limit| *limit > 0).fold(own_limit, u32::min);
         self.limit = Some(limit);
         self.update_turn(me, peers, now);
-        let target = self.target(limit, me, peers);
-        let unreserved = limit.saturating_sub(sum(peers.iter().map(|peer| peer.report.reserved)));
+        let target = self.target_share(limit, me, peers);
+        let unreserved = limit.saturating_sub(saturating_sum(
+            peers.iter().map(|peer| peer.report.reserved),
+        ));
         let available = match role {
             Role::Starting => 0,
             // Each other node gives notice before it takes room, so one node needs none.
             Role::Alone => unreserved,
-            Role::Standby | Role::OneOfSeveral => unreserved.min(self.noticed(now)),
+            Role::Standby | Role::OneOfSeveral => unreserved.min(self.matured_reservation(now)),
         };
         // The others can have too many connections after a partition, or after the limit was
         // lowered.
@@ -171,8 +173,8 @@ impl Account {
             has_oldest_clients: self.precedence_until.is_some(),
             turn: self.turn,
         };
-        let is_asked = reserved > 0 && peers.iter().any(|peer| is_active(&peer.report));
-        (is_active(&report) || is_asked).then_some(report)
+        let is_asked = reserved > 0 && peers.iter().any(|peer| needs_peer_reports(&peer.report));
+        (needs_peer_reports(&report) || is_asked).then_some(report)
     }
 
     /// Sets this node's share of the backend's connection limit to zero, so that other nodes can
@@ -184,8 +186,8 @@ impl Account {
 
     /// The number of connections that this node should get in a fair division of the backend's
     /// `limit` among itself and its `peers`.
-    fn target(&self, limit: u32, me: MemberId, peers: &[Peer]) -> u32 {
-        let serves = self.role.serves();
+    fn target_share(&self, limit: u32, me: MemberId, peers: &[Peer]) -> u32 {
+        let serves = self.role.gets_new_clients();
         if self.role == Role::Starting || !serves && self.load.waiting == 0 {
             return 0;
         }
@@ -194,19 +196,19 @@ impl Account {
             serves,
             has_oldest_clients: self.precedence_until.is_some(),
         };
-        let mut parties = vec![(position(self.turn, me), own)];
+        let mut parties = vec![(queue_position(self.turn, me), own)];
         for Peer { id, serves, report } in peers {
             let party = Party {
                 load: report.load,
                 serves: *serves,
                 has_oldest_clients: report.has_oldest_clients,
             };
-            parties.push((position(report.turn, *id), party));
+            parties.push((queue_position(report.turn, *id), party));
         }
         parties.sort_unstable_by_key(|(position, _)| *position);
-        let own = parties.partition_point(|(other, _)| *other < position(self.turn, me));
+        let own = parties.partition_point(|(other, _)| *other < queue_position(self.turn, me));
         let parties: Vec<_> = parties.into_iter().map(|(_, party)| party).collect();
-        divide(limit, &parties)[own]
+        divide_limit(limit, &parties)[own]
     }
 
     /// Updates this node's position in the queue of nodes that take turns at a low connection
@@ -220,12 +222,13 @@ impl Account {
             self.turn_began_at.get_or_insert(now);
         }
         let starves = |peer: &Peer| {
-            let is_behind = position(peer.report.turn, peer.id) > position(self.turn, me);
+            let is_behind =
+                queue_position(peer.report.turn, peer.id) > queue_position(self.turn, me);
             is_behind && peer.report.load.waiting > 0 && peer.report.reserved == 0
         };
         let has_had_turn = self.turn_began_at.is_some_and(|at| now >= at + TURN_TIME);
         let joins = self.turn == 0 && self.load.waiting > 0;
-        if self.load.demand() == 0 {
+        if self.load.open_and_waiting() == 0 {
             self.turn = 0;
         } else if joins || has_had_turn && peers.iter().any(starves) {
             let last = peers.iter().map(|peer| peer.report.turn).max();
@@ -236,7 +239,11 @@ impl Account {
 
     /// Whether the change of this node's report about the backend, from `before` to `now`, has to
     /// be advertised at once, and not with the next regular advertisement.
-    pub(super) fn is_urgent(&self, before: Option<&LoadReport>, now: Option<&LoadReport>) -> bool {
+    pub(super) fn is_report_change_urgent(
+        &self,
+        before: Option<&LoadReport>,
+        now: Option<&LoadReport>,
+    ) -> bool {
         let reserved = |report: Option<&LoadReport>| report.map_or(0, |report| report.reserved);
         if before.is_none() {
             now.is_some()
@@ -252,16 +259,16 @@ impl Account {
 
 /// Whether the sender of a report about a backend needs the reservations of all other nodes: it has
 /// open or waiting clients there, or its share of the limit is about to change.
-fn is_active(report: &LoadReport) -> bool {
-    report.load.demand() > 0 || report.is_changing
+fn needs_peer_reports(report: &LoadReport) -> bool {
+    report.load.open_and_waiting() > 0 || report.is_changing
 }
 
 /// The sort key of a node in the division of a connection limit. The nodes that queue for the limit
 /// come first, in the order of their `turn`. Those with `turn` 0 follow.
-fn position(turn: u32, node: MemberId) -> (bool, u32, MemberId) {
+fn queue_position(turn: u32, node: MemberId) -> (bool, u32, MemberId) {
     (turn == 0, turn, node)
 }
 
-fn sum(numbers: impl Iterator<Item = u32>) -> u32 {
+fn saturating_sum(numbers: impl Iterator<Item = u32>) -> u32 {
     numbers.fold(0, u32::saturating_add)
 }

@@ -31,24 +31,26 @@ pub struct OldLoad {
 impl OldLoad {
     /// The most connections that the old daemon of an upgrade can have at the backend until its
     /// allowance (`places`) grows.
-    fn ceiling(self) -> u32 {
+    fn max_open_connections(self) -> u32 {
         self.load.open.max(self.places)
     }
 
     /// The number of the old daemon's waiting clients that its connection allowance (`places`)
     /// doesn't cover yet.
-    fn unplaced(self) -> u32 {
-        self.load.demand().saturating_sub(self.ceiling())
+    fn clients_beyond_allowance(self) -> u32 {
+        self.load
+            .open_and_waiting()
+            .saturating_sub(self.max_open_connections())
     }
 }
 
 /// Shrinks an old daemon's `shares` of the backends' connection limits to what its open and waiting
 /// clients need. A share without waiting clients is removed, because an old daemon gets no new
 /// clients after an upgrade.
-pub fn release_places(shares: &mut BackendShares, loads: &BackendLoads) {
+pub fn shrink_shares_to_demand(shares: &mut BackendShares, loads: &BackendLoads) {
     shares.retain(|endpoint, share| {
         let load = loads.get(endpoint).copied().unwrap_or_default();
-        share.places = share.places.min(load.demand());
+        share.places = share.places.min(load.open_and_waiting());
         load.waiting > 0
     });
 }
@@ -56,7 +58,7 @@ pub fn release_places(shares: &mut BackendShares, loads: &BackendLoads) {
 /// Builds the report that the old daemon of an upgrade sends to the running one: its clients
 /// (`loads`) at each backend, and the `shares` of the connection limits that it had while it
 /// counted them.
-pub fn old_loads(shares: &BackendShares, loads: &BackendLoads) -> OldLoads {
+pub fn build_old_daemon_report(shares: &BackendShares, loads: &BackendLoads) -> OldLoads {
     let mut report = OldLoads::new();
     for (endpoint, load) in loads {
         report.entry(*endpoint).or_default().load = *load;
@@ -69,7 +71,7 @@ pub fn old_loads(shares: &BackendShares, loads: &BackendLoads) -> OldLoads {
 
 /// The shares of the backends' connection limits that the old daemon of an upgrade has, according
 /// to its report `old`.
-pub fn old_shares(old: &OldLoads) -> BackendShares {
+pub fn shares_of_old_daemon(old: &OldLoads) -> BackendShares {
     let share = |one: &OldLoad| BackendShare {
         places: one.places,
         ..BackendShare::default()
@@ -79,11 +81,11 @@ pub fn old_shares(old: &OldLoads) -> BackendShares {
 
 /// The shares of the backends' connection limits that are left for the running daemon: the shares
 /// of the whole `node`, minus what its `old` daemons from before upgrades still need.
-pub fn running_shares(node: &BackendShares, old: &[&mut OldLoads]) -> BackendShares {
+pub fn shares_of_running_daemon(node: &BackendShares, old: &[&mut OldLoads]) -> BackendShares {
     let mut shares = node.clone();
     for (endpoint, one) in old.iter().flat_map(|daemon| daemon.iter()) {
         let share = shares.entry(*endpoint).or_default();
-        let needed = one.ceiling().max(one.load.demand());
+        let needed = one.max_open_connections().max(one.load.open_and_waiting());
         share.places = share.places.saturating_sub(needed);
         share.elsewhere = share.elsewhere.saturating_add(one.load.open);
         share.draining = share.draining.saturating_add(one.load.open);
@@ -94,7 +96,7 @@ pub fn running_shares(node: &BackendShares, old: &[&mut OldLoads]) -> BackendSha
 /// Gives the unused part of the `node`'s shares of the connection limits to the waiting clients of
 /// its `old` daemons from before upgrades. Returns the loads of the whole node. The running daemon
 /// has counted its own loads, `running`, after it got its [`shares_of_running_daemon`].
-pub fn place_old_clients(
+pub fn allot_shares_to_old_daemons(
     node: &BackendShares,
     running: BackendLoads,
     old: &mut [&mut OldLoads],
@@ -102,17 +104,19 @@ pub fn place_old_clients(
     let mut loads = running;
     for (endpoint, one) in old.iter().flat_map(|daemon| daemon.iter()) {
         let load = loads.entry(*endpoint).or_default();
-        load.open = load.open.saturating_add(one.ceiling());
+        load.open = load.open.saturating_add(one.max_open_connections());
     }
     for (endpoint, one) in old.iter_mut().flat_map(|daemon| daemon.iter_mut()) {
         let load = loads.entry(*endpoint).or_default();
         let places = node.get(endpoint).map_or(0, |share| share.places);
-        let added = places.saturating_sub(load.open).min(one.unplaced());
+        let added = places
+            .saturating_sub(load.open)
+            .min(one.clients_beyond_allowance());
         if added > 0 {
-            one.places = one.ceiling() + added;
+            one.places = one.max_open_connections() + added;
             load.open += added;
         }
-        load.waiting = load.waiting.saturating_add(one.unplaced());
+        load.waiting = load.waiting.saturating_add(one.clients_beyond_allowance());
     }
     loads
 }

@@ -19,27 +19,27 @@ pub(super) struct Party {
 /// The demands are met in a max-min fair way, as far as the open connections leave room. A node
 /// with more than its fair part gets less than it has open, so its next free places go to the
 /// others.
-pub(super) fn divide(limit: u32, parties: &[Party]) -> Vec<u32> {
+pub(super) fn divide_limit(limit: u32, parties: &[Party]) -> Vec<u32> {
     // One queue serves its oldest clients first. A former holder with a pool of connections would
     // otherwise be above its fair part, and its waiting clients would time out.
     let oldest = parties.iter().map(|one| {
         if one.has_oldest_clients {
-            (0, one.load.demand())
+            (0, one.load.open_and_waiting())
         } else {
             (0, 0)
         }
     });
-    let first = fill(limit, &oldest.collect::<Vec<_>>());
-    let demands = parties.iter().map(|one| one.load.demand());
+    let first = water_fill(limit, &oldest.collect::<Vec<_>>());
+    let demands = parties.iter().map(|one| one.load.open_and_waiting());
     let demands: Vec<_> = first.into_iter().zip(demands).collect();
-    let fair = fill(limit, &demands);
+    let fair = water_fill(limit, &demands);
     let open = parties.iter().map(|one| one.load.open);
     let ranges: Vec<_> = open.zip(fair.iter().copied()).collect();
-    let used = fill(limit, &ranges);
+    let used = water_fill(limit, &ranges);
     let unused = used.iter().fold(limit, |rest, n| rest.saturating_sub(*n));
     let takes_unused = |one: &Party| (0, if one.serves { unused } else { 0 });
     let takers: Vec<_> = parties.iter().map(takes_unused).collect();
-    let extra = fill(unused, &takers);
+    let extra = water_fill(unused, &takers);
     let share = |at: usize| used[at].min(fair[at]) + extra[at];
     (0..parties.len()).map(share).collect()
 }
@@ -47,7 +47,7 @@ pub(super) fn divide(limit: u32, parties: &[Party]) -> Vec<u32> {
 /// Distributes `total` by water-filling, and returns one number for each `(start, end)` range. Each
 /// number begins at the start of its range. The lowest ones rise towards the ends of their ranges,
 /// until the sum is `total`.
-fn fill(total: u32, ranges: &[(u32, u32)]) -> Vec<u32> {
+fn water_fill(total: u32, ranges: &[(u32, u32)]) -> Vec<u32> {
     let at_level = |level: u32| {
         let clamp = move |(start, end): &(u32, u32)| level.min(*end).max(*start);
         ranges.iter().map(clamp)
@@ -82,7 +82,7 @@ mod tests {
             serves,
             has_oldest_clients: false,
         };
-        divide(limit, &nodes.map(party))
+        divide_limit(limit, &nodes.map(party))
     }
 
     #[test]

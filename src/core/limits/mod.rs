@@ -33,7 +33,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use self::daemons::{
-    OldLoad, OldLoads, old_loads, old_shares, place_old_clients, release_places, running_shares,
+    OldLoad, OldLoads, allot_shares_to_old_daemons, build_old_daemon_report, shares_of_old_daemon,
+    shares_of_running_daemon, shrink_shares_to_demand,
 };
 
 use self::account::{Account, Peer, Role};
@@ -141,7 +142,7 @@ impl Limits {
 
     /// Makes the next call of `update` rebuild the list of limited backends, because the settings
     /// have changed.
-    pub(crate) fn reload(&mut self) {
+    pub(crate) fn schedule_rebuild(&mut self) {
         self.list_at = Some(Time::ZERO);
     }
 
@@ -158,23 +159,23 @@ impl Limits {
 
     /// Records that a member advertises other connection counts or reservations than before, so
     /// that the shares of the limits are calculated again.
-    pub(crate) fn record_other_reports(&mut self) {
+    pub(crate) fn record_member_loads_changed(&mut self) {
         self.has_other_loads = true;
     }
 
     /// When [`update`](Self::update) has to be called next: to count the proxy's clients, or to
     /// follow a change of the backends.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        let count_at = self.counts_often().then(|| self.count_at());
+        let count_at = self.needs_frequent_counts().then(|| self.next_count_at());
         count_at.into_iter().chain(self.list_at).min()
     }
 
-    fn counts_often(&self) -> bool {
+    fn needs_frequent_counts(&self) -> bool {
         self.has_limit || !self.reports.is_empty()
     }
 
-    fn count_at(&self) -> Time {
-        if self.counts_often() {
+    fn next_count_at(&self) -> Time {
+        if self.needs_frequent_counts() {
             self.counted_at + COUNT_INTERVAL
         } else {
             self.counted_at + SLOW_COUNT_INTERVAL
@@ -200,7 +201,7 @@ impl Limits {
         }
         let is_listed = self.list_at.take_if(|at| now >= *at).is_some();
         if is_listed {
-            self.list_accounts(node, now);
+            self.rebuild_accounts(node, now);
         } else if self.accounts.is_empty() {
             return;
         }
@@ -212,9 +213,9 @@ impl Limits {
         let mut is_due = is_listed
             || has_count && (self.has_other_loads || has_reports)
             || self.has_other_loads && has_role(Role::Alone);
-        let mut counts = now >= self.count_at();
+        let mut counts = now >= self.next_count_at();
         if is_listed || has_other_nodes || has_role(Role::Starting) {
-            let nodes = self.find_nodes(vips, &node.context(now));
+            let nodes = self.nodes_by_service(vips, &node.context(now));
             if nodes != self.nodes {
                 self.nodes = nodes;
                 is_due = true;
@@ -222,7 +223,7 @@ impl Limits {
             }
         }
         if is_due {
-            self.calculate(node, now, effects);
+            self.calculate_shares(node, now, effects);
         }
         if counts && !self.accounts.is_empty() {
             self.counted_at = now;
@@ -232,13 +233,19 @@ impl Limits {
 
     /// Rebuilds `accounts`, so that it has an entry for each address of a backend with a connection
     /// limit or with `leastconn`. Existing entries keep their state.
-    fn list_accounts(&mut self, node: &NodeState, now: Time) {
+    fn rebuild_accounts(&mut self, node: &NodeState, now: Time) {
         self.listed_at = now;
-        self.follows_pools = node.settings.services.iter().any(may_need_accounts);
+        self.follows_pools = node
+            .settings
+            .services
+            .iter()
+            .any(may_need_connection_counts);
         let mut before = std::mem::take(&mut self.accounts);
         let mut shared = Vec::new();
         let services = node.configured_services();
-        for (settings, service) in services.filter(|(settings, _)| may_need_accounts(settings)) {
+        for (settings, service) in
+            services.filter(|(settings, _)| may_need_connection_counts(settings))
+        {
             for backend in service.backends() {
                 for endpoint in endpoints_of(backend) {
                     let limit = backend.max_connections(endpoint.address);
@@ -263,7 +270,7 @@ impl Limits {
         self.has_limit = self.accounts.values().any(|one| one.own_limit.is_some());
     }
 
-    fn find_nodes(
+    fn nodes_by_service(
         &self,
         vips: &[VipInstance],
         context: &Context<'_>,
@@ -272,7 +279,7 @@ impl Limits {
         let mut by_service: BTreeMap<ServiceId, Option<VipNodes>> =
             accounts.map(|account| (account.service, None)).collect();
         for vip in vips {
-            let nodes = VipNodes::of(vip, context);
+            let nodes = VipNodes::of_vip(vip, context);
             for service in &vip.settings().services {
                 if let Some(all) = by_service.get_mut(service) {
                     let all = all.get_or_insert_default();
@@ -287,7 +294,7 @@ impl Limits {
             .collect()
     }
 
-    fn calculate(&mut self, node: &NodeState, now: Time, effects: &mut Effects) {
+    fn calculate_shares(&mut self, node: &NodeState, now: Time, effects: &mut Effects) {
         self.has_other_loads = false;
         self.reports.clear();
         let mut shares = BackendShares::new();
@@ -295,9 +302,9 @@ impl Limits {
         let me = node.settings.me;
         for (endpoint, account) in &mut self.accounts {
             if !self.shared.contains(endpoint) {
-                account.update(me, Role::Alone, &[], now);
+                account.update_share(me, Role::Alone, &[], now);
             } else if let Some(nodes) = self.nodes.get(&account.service) {
-                let key = endpoint.short();
+                let key = endpoint.short_hash();
                 peers.clear();
                 peers.extend(nodes.members.iter().filter_map(|&(id, serves)| {
                     let reports = &node
@@ -309,7 +316,7 @@ impl Limits {
                     let report = reports.get(&key).copied().unwrap_or_default();
                     Some(Peer { id, serves, report })
                 }));
-                let mut report = account.update(me, nodes.role, &peers, now);
+                let mut report = account.update_share(me, nodes.role, &peers, now);
                 let backend = node.services.backend(endpoint.backend);
                 if backend.is_some_and(|(_, backend)| backend.is_lost()) {
                     // The connections can't even be closed, and would keep their places from the
@@ -322,7 +329,8 @@ impl Limits {
                 let is_overdue = account.own_limit.is_some()
                     && now >= self.advertised_at + REPORT_INTERVAL
                     && (is_repeated || before != report.as_ref());
-                effects.advertise_now |= is_overdue || account.is_urgent(before, report.as_ref());
+                effects.advertise_now |=
+                    is_overdue || account.is_report_change_urgent(before, report.as_ref());
                 self.reports.extend(report.map(|report| (key, report)));
             }
             if account.share != BackendShare::default() {
@@ -338,21 +346,21 @@ impl Limits {
     /// Puts this node's latest connection counts and reservations into its advertisements, and
     /// records since when each reservation is advertised. Call this right before an advertisement
     /// goes to all members.
-    pub(crate) fn publish(&mut self, node: &mut NodeState, now: Time) {
+    pub(crate) fn copy_reports_to_advertisement(&mut self, node: &mut NodeState, now: Time) {
         self.advertised_at = now;
         if self.reports.is_empty() && node.backend_loads.is_empty() {
             return;
         }
         node.backend_loads.clone_from(&self.reports);
         for (endpoint, account) in &mut self.accounts {
-            let report = self.reports.get(&endpoint.short());
-            account.record_notice(report.map_or(0, |report| report.reserved), now);
+            let report = self.reports.get(&endpoint.short_hash());
+            account.record_advertised_reservation(report.map_or(0, |report| report.reserved), now);
         }
     }
 
     /// How much of a backend's connection limit the cluster uses, summed over the backend's
     /// addresses. `None` if no address of the backend has a limit.
-    pub(crate) fn use_of(&self, backend: &Backend) -> Option<LimitUse> {
+    pub(crate) fn usage_of(&self, backend: &Backend) -> Option<LimitUse> {
         let mut sum = None::<LimitUse>;
         for account in endpoints_of(backend).filter_map(|endpoint| self.accounts.get(&endpoint)) {
             if let Some(limit) = account.limit {
@@ -376,7 +384,7 @@ struct VipNodes {
 }
 
 impl VipNodes {
-    fn of(own: &VipInstance, context: &Context<'_>) -> Self {
+    fn of_vip(own: &VipInstance, context: &Context<'_>) -> Self {
         let Context { now, members, .. } = *context;
         let mut nodes = Self::default();
         let holds = own.state() == VipState::Active;
@@ -385,7 +393,7 @@ impl VipNodes {
         }
         let terms = members.holders(own.id()).map(|holder| holder.vip.term);
         let latest_term = terms.chain(holds.then(|| own.term())).max();
-        for Advertising { id, member, vip } in members.advertising(own.id()) {
+        for Advertising { id, member, vip } in members.advertising_vip(own.id()) {
             let holds = vip.state == VipState::Active;
             if holds && !member.is_alive(now) && Some(vip.term) < latest_term {
                 nodes.replaced.insert(id);
@@ -413,7 +421,7 @@ impl ServiceNodes {
                 members.push((id, serves(id, member.advertisement().leaving)));
             }
         }
-        let role = if !context.node.readiness.is_synced() {
+        let role = if !context.node.readiness.is_gossip_synced() {
             Role::Starting
         } else if !serves(context.me, context.node.stop.is_some()) {
             Role::Standby
@@ -428,7 +436,7 @@ impl ServiceNodes {
 
 /// Whether the nodes may have to count the connections of a service's backends: the service uses
 /// `leastconn`, or a backend has a connection limit or can get one from its agent check.
-fn may_need_accounts(service: &ServiceSettings) -> bool {
+fn may_need_connection_counts(service: &ServiceSettings) -> bool {
     let mut backends = service.backends.iter();
     service.balance == Balance::LeastConnections
         || backends.any(|backend| backend.max_connections.is_some() || backend.has_agent)

@@ -34,7 +34,7 @@ pub(crate) struct Losses {
 impl Losses {
     /// Records that the member's advertisement with this sequence number has arrived, even if it is
     /// late or repeated.
-    pub(super) fn record(&mut self, number: u64) {
+    pub(super) fn record_sequence_number(&mut self, number: u64) {
         if number <= self.latest {
             let behind = self.latest - number;
             if behind < u64::from(LONG_WINDOW) {
@@ -60,28 +60,28 @@ impl Losses {
     }
 
     /// Whether the member has sent enough advertisements to measure the packet loss from it.
-    pub(super) fn is_measured(&self) -> bool {
+    pub(super) fn has_enough_samples(&self) -> bool {
         self.count >= SHORT_WINDOW
     }
 
     /// The packet loss from the member to this node, per mille.
     pub(super) fn per_mille(&self) -> u32 {
-        if self.is_measured() && self.arrived.trailing_ones() >= self.count {
+        if self.has_enough_samples() && self.arrived.trailing_ones() >= self.count {
             // Nothing was lost. This is the usual case, so skip the divisions.
             return 0;
         }
-        if self.is_measured() {
-            self.lost(SHORT_WINDOW) * 1000 / SHORT_WINDOW
+        if self.has_enough_samples() {
+            self.count_lost_among_latest(SHORT_WINDOW) * 1000 / SHORT_WINDOW
         } else {
             // There are too few broadcasts for a measurement, and a few that have arrived don't
             // prove that all do. So estimate the loss with Laplace's rule of succession.
-            (self.lost(self.count) + 1) * 1000 / (self.count + 2)
+            (self.count_lost_among_latest(self.count) + 1) * 1000 / (self.count + 2)
         }
-        .max(self.lost(LONG_WINDOW) * 1000 / self.count.max(SHORT_WINDOW))
+        .max(self.count_lost_among_latest(LONG_WINDOW) * 1000 / self.count.max(SHORT_WINDOW))
     }
 
     /// How many of the member's `latest` most recent advertisements have not arrived.
-    fn lost(&self, latest: u32) -> u32 {
+    fn count_lost_among_latest(&self, latest: u32) -> u32 {
         let count = self.count.min(latest);
         let mask = if count == LONG_WINDOW {
             u128::MAX
@@ -98,7 +98,7 @@ mod tests {
 
     fn measured_loss(numbers: impl Iterator<Item = u64>) -> u32 {
         let mut losses = Losses::default();
-        numbers.for_each(|number| losses.record(number));
+        numbers.for_each(|number| losses.record_sequence_number(number));
         losses.per_mille()
     }
 

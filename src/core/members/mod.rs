@@ -117,7 +117,7 @@ struct VipSummary {
 }
 
 impl VipSummary {
-    fn add(&mut self, position: usize, vip: &VipAdvertisement) {
+    fn add_member_entry(&mut self, position: usize, vip: &VipAdvertisement) {
         self.highest_term = self.highest_term.max(vip.term);
         if vip.state == VipState::Active {
             self.active.push(position);
@@ -180,7 +180,7 @@ impl Members {
             .as_ref()
             .map_or_else(Losses::default, |member| member.losses);
         if let Some(number) = advertisement.broadcast_sequence {
-            losses.record(number);
+            losses.record_sequence_number(number);
         }
         let unicast_at = match &known {
             Some(member) if advertisement.broadcast_sequence.is_none() => member.unicast_at,
@@ -213,7 +213,7 @@ impl Members {
             // kernel can still answer for the VIP, so keep the earlier address.
             if vip.mac == Mac::default() {
                 vip.mac = self
-                    .advertised(id, vip.vip)
+                    .advertised_vip_entry(id, vip.vip)
                     .map_or(vip.mac, |before| before.mac);
             }
         }
@@ -232,7 +232,11 @@ impl Members {
             .last_seen
             .sort_unstable_by_key(|seen| seen.member);
         let disagrees = self.iter().any(|(third, member)| {
-            third != id && member.is_received_by_one(advertisement.age_of(third), now)
+            third != id
+                && member.is_received_by_only_one_of_two(
+                    advertisement.time_since_receipt_from(third),
+                    now,
+                )
         });
         let mut member = Member {
             address,
@@ -254,7 +258,7 @@ impl Members {
         let loads = std::mem::take(&mut member.advertisement.extension.backend_loads);
         let news = self.get_mut(id).map_or(News::Member, |before| {
             before.advertisement.extension.backend_loads.clear();
-            member.news_since(before)
+            member.changes_since(before)
         });
         member.advertisement.extension.backend_loads = loads;
         match self.position(id) {
@@ -262,21 +266,21 @@ impl Members {
             Err(index) => self.list.insert(index, (id, member)),
         }
         match &news {
-            News::Member => self.summarize_all(),
-            News::Vips(vips) => vips.iter().for_each(|vip| self.summarize(*vip)),
+            News::Member => self.rebuild_all_vip_summaries(),
+            News::Vips(vips) => vips.iter().for_each(|vip| self.rebuild_vip_summary(*vip)),
         }
         Some(news)
     }
 
     /// The measurements of packet loss, for the new daemon of an upgrade. Without them it would
     /// assume a high loss, and need more ARP or ND probes for a takeover than other nodes.
-    pub(crate) fn save_losses(&self) -> BTreeMap<MemberId, Losses> {
+    pub(crate) fn export_packet_loss_history(&self) -> BTreeMap<MemberId, Losses> {
         self.iter()
             .map(|(id, member)| (id, member.losses))
             .collect()
     }
 
-    pub(crate) fn restore_losses(&mut self, saved: &BTreeMap<MemberId, Losses>) {
+    pub(crate) fn restore_packet_loss_history(&mut self, saved: &BTreeMap<MemberId, Losses>) {
         for (id, member) in &mut self.list {
             member.losses = saved.get(id).copied().unwrap_or(member.losses);
         }
@@ -284,7 +288,7 @@ impl Members {
 
     /// Rebuilds the cache of what all members together advertise about each VIP, after a member was
     /// added, changed or removed.
-    fn summarize_all(&mut self) {
+    fn rebuild_all_vip_summaries(&mut self) {
         self.revision += 1;
         self.summaries.clear();
         for (position, (_, member)) in self.list.iter().enumerate() {
@@ -292,21 +296,21 @@ impl Members {
                 self.summaries
                     .entry(vip.vip)
                     .or_default()
-                    .add(position, vip);
+                    .add_member_entry(position, vip);
             }
         }
     }
 
     /// Rebuilds the cache of what all members together advertise about one VIP, after a member's
     /// entry for it has changed.
-    fn summarize(&mut self, vip: VipId) {
+    fn rebuild_vip_summary(&mut self, vip: VipId) {
         self.revision += 1;
         let mut summary = VipSummary::default();
         for (position, member) in self.values().enumerate() {
             member
-                .advertised(vip)
+                .advertised_vip_entry(vip)
                 .into_iter()
-                .for_each(|vip| summary.add(position, vip));
+                .for_each(|vip| summary.add_member_entry(position, vip));
         }
         self.summaries.insert(vip, summary);
     }
@@ -337,7 +341,7 @@ impl Members {
 
     /// Whether any member may be in the VIP's ring, the chain of nodes that have connections of the
     /// VIP. A holder counts only with `active = "all"`.
-    pub(crate) fn has_ring(&self, vip: VipId) -> bool {
+    pub(crate) fn has_member_in_ring(&self, vip: VipId) -> bool {
         self.summaries
             .get(&vip)
             .is_some_and(|summary| summary.has_ring)
@@ -353,8 +357,8 @@ impl Members {
 
     /// Whether a member's newest advertisement shows that it no longer holds or claims the VIP in
     /// this election term.
-    pub(crate) fn has_advertised_end(&self, id: MemberId, vip: VipId, term: u32) -> bool {
-        self.advertised(id, vip).is_some_and(|theirs| {
+    pub(crate) fn has_advertised_end_of_term(&self, id: MemberId, vip: VipId, term: u32) -> bool {
+        self.advertised_vip_entry(id, vip).is_some_and(|theirs| {
             let may_hold = theirs.state == VipState::Active || theirs.claims;
             theirs.term > term || theirs.term == term && !may_hold
         })
@@ -384,16 +388,17 @@ impl Members {
             MemberState::Alive | MemberState::Suspect => false,
             MemberState::Dead => {
                 now.since(member.last_seen_at) > DEAD_EXPIRY
-                    || !roster.get(*id).is_some_and(NodeRecord::is_expected)
+                    || !roster.get(*id).is_some_and(NodeRecord::is_expected_to_run)
             }
             MemberState::Left => {
-                now.since(member.unresponsive_at) > LEFT_EXPIRY || roster.record(*id).is_none()
+                now.since(member.unresponsive_at) > LEFT_EXPIRY
+                    || roster.get_including_forgotten(*id).is_none()
             }
         };
         let removed = self.list.extract_if(.., is_expired);
         let removed: Vec<_> = removed.map(|(id, _)| id).collect();
         if !removed.is_empty() {
-            self.summarize_all();
+            self.rebuild_all_vip_summaries();
         }
         removed
     }
@@ -434,7 +439,7 @@ impl Members {
     /// The members in state `Alive` or `Suspect`, in the order of their ids.
     pub fn alive_or_suspect(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
         self.iter()
-            .filter(move |(_, member)| member.is_present(now))
+            .filter(move |(_, member)| member.is_alive_or_suspect(now))
     }
 
     /// The [responsive](Member::is_responsive) members, in the order of their ids. These are
@@ -445,7 +450,7 @@ impl Members {
     }
 
     /// How many members are candidates for a VIP or hold one, by their last advertisements.
-    pub(crate) fn count_ready(&self) -> usize {
+    pub(crate) fn count_eligible_for_any_vip(&self) -> usize {
         let is_ready = |member: &&Member| {
             member
                 .advertisement
@@ -457,7 +462,7 @@ impl Members {
     }
 
     /// When this node last received each member's advertisement, for its own advertisement.
-    pub fn last_seen(&self, now: Time) -> Vec<LastSeen> {
+    pub fn last_seen_entries(&self, now: Time) -> Vec<LastSeen> {
         self.iter()
             .map(|(id, member)| LastSeen {
                 member: id,
@@ -468,13 +473,16 @@ impl Members {
     }
 
     /// The members whose multicast advertisements arrive, while their unicast ones don't.
-    pub fn only_multicast(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
+    pub fn received_only_by_multicast(
+        &self,
+        now: Time,
+    ) -> impl Iterator<Item = (MemberId, &Member)> {
         self.responsive(now)
-            .filter(|(_, member)| member.lacks_unicast())
+            .filter(|(_, member)| member.is_received_only_by_multicast())
     }
 
     /// All members that advertise a VIP, and what they advertise about it.
-    pub(crate) fn advertising(&self, vip: VipId) -> impl Iterator<Item = Advertising<'_>> {
+    pub(crate) fn advertising_vip(&self, vip: VipId) -> impl Iterator<Item = Advertising<'_>> {
         // Members with the same configuration have the VIP at the same position.
         let mut position = 0;
         self.iter().filter_map(move |(id, member)| {
@@ -499,7 +507,7 @@ impl Members {
         positions.filter_map(move |position| {
             let (id, member) = self.list.get(*position)?;
             // A resignation may have arrived since the advertisement.
-            let vip = member.advertised(vip)?;
+            let vip = member.advertised_vip_entry(vip)?;
             let holder = Advertising {
                 id: *id,
                 member,
@@ -511,7 +519,7 @@ impl Members {
 
     /// The address of a machine on the VIP's network that another node reaches by ARP or ND. Only
     /// alive members that hold the VIP or are candidates for it count.
-    pub(crate) fn neighbour(&self, vip: VipId, now: Time) -> Option<IpAddr> {
+    pub(crate) fn neighbour_reached_by_any_member(&self, vip: VipId, now: Time) -> Option<IpAddr> {
         self.summaries
             .get(&vip)
             .filter(|summary| summary.has_neighbour)?;
@@ -521,7 +529,7 @@ impl Members {
 
     /// Whether any member reports that a path check (a test connection to a service port of the
     /// VIP) has passed at some time.
-    pub(crate) fn has_answered(&self, vip: VipId) -> bool {
+    pub(crate) fn has_path_check_ever_passed(&self, vip: VipId) -> bool {
         self.summaries
             .get(&vip)
             .is_some_and(|summary| summary.has_answered)
@@ -530,9 +538,14 @@ impl Members {
     /// The combined result of the members' path checks (test connections to the VIP's service
     /// ports) while `holder` has the VIP. It is `Up` if any member's checks succeed, else `Down` if
     /// any member's fail, else `Unknown`.
-    pub(crate) fn path_verdict(&self, vip: VipId, holder: Holder, now: Time) -> Verdict {
+    pub(crate) fn combined_path_check_result(
+        &self,
+        vip: VipId,
+        holder: Holder,
+        now: Time,
+    ) -> Verdict {
         let has = |verdict| {
-            self.advertising(vip).any(|other| {
+            self.advertising_vip(vip).any(|other| {
                 (other.vip.path, other.vip.reported_holder) == (verdict, Some(holder))
                     && other.member.is_responsive(now)
             })
@@ -549,7 +562,7 @@ impl Members {
     /// when it last received the holder, and that counts for 1.5 of the holder's advertisement
     /// intervals.
     pub(crate) fn holder_reported_until(&self, vip: VipId, me: MemberId) -> Option<Time> {
-        let ends = self.advertising(vip).filter_map(|other| {
+        let ends = self.advertising_vip(vip).filter_map(|other| {
             let member = other.member;
             let Holder { member: id, term } = other.vip.reported_holder?;
             let interval = self.get(id).unwrap_or(member).advertisement.interval;
@@ -557,21 +570,25 @@ impl Members {
             if id == me || self.has_resigned(id, vip, term) {
                 return None;
             }
-            Some(seen_at + suspect_after(interval))
+            Some(seen_at + silence_until_suspect(interval))
         });
         ends.max()
     }
 
     /// One member with what it advertises about a VIP.
-    pub(crate) fn advertising_of(&self, id: MemberId, vip: VipId) -> Option<Advertising<'_>> {
+    pub(crate) fn member_with_vip_entry(
+        &self,
+        id: MemberId,
+        vip: VipId,
+    ) -> Option<Advertising<'_>> {
         let member = self.get(id)?;
-        let vip = member.advertised(vip)?;
+        let vip = member.advertised_vip_entry(vip)?;
         Some(Advertising { id, member, vip })
     }
 
     /// What a member's newest advertisement contains about a VIP.
-    pub fn advertised(&self, id: MemberId, vip: VipId) -> Option<&VipAdvertisement> {
-        self.get(id)?.advertised(vip)
+    pub fn advertised_vip_entry(&self, id: MemberId, vip: VipId) -> Option<&VipAdvertisement> {
+        self.get(id)?.advertised_vip_entry(vip)
     }
 
     /// The alive members that hold the VIP or are candidates for it.
@@ -580,21 +597,21 @@ impl Members {
         vip: VipId,
         now: Time,
     ) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip).filter(move |other| {
+        self.advertising_vip(vip).filter(move |other| {
             other.vip.state != VipState::Initialize && other.member.is_alive(now)
         })
     }
 
     /// The members that hold the VIP or are candidates for it, until they count as dead.
     pub(crate) fn eligible(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip).filter(move |other| {
-            other.vip.state != VipState::Initialize && other.member.is_present(now)
+        self.advertising_vip(vip).filter(move |other| {
+            other.vip.state != VipState::Initialize && other.member.is_alive_or_suspect(now)
         })
     }
 
     /// The members that could take the VIP over: responsive, and candidates for it.
     pub fn candidates(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip).filter(move |other| {
+        self.advertising_vip(vip).filter(move |other| {
             other.vip.state == VipState::Backup && other.member.is_responsive(now)
         })
     }
@@ -603,7 +620,7 @@ impl Members {
     /// long enough to count as dead. That includes members whose guard process has resigned on
     /// their behalf.
     pub(crate) fn starting(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip).filter(move |other| {
+        self.advertising_vip(vip).filter(move |other| {
             other.vip.starting
                 && now < other.member.dead_at()
                 && !other.member.advertisement.leaving
@@ -619,27 +636,27 @@ impl Members {
 
     /// Whether `mac` is the MAC address with which a member answers for the VIP.
     pub fn is_member_mac(&self, vip: VipId, mac: Mac) -> bool {
-        self.advertising(vip).any(|other| other.vip.mac == mac)
+        self.advertising_vip(vip).any(|other| other.vip.mac == mac)
     }
 
     /// Whether `mac` is the MAC address with which a member answers for the VIP, and the member is
     /// not silent.
-    pub fn is_connected_mac(&self, vip: VipId, mac: Mac, now: Time) -> bool {
-        self.advertising(vip)
+    pub fn is_responsive_member_mac(&self, vip: VipId, mac: Mac, now: Time) -> bool {
+        self.advertising_vip(vip)
             .any(|other| other.vip.mac == mac && other.member.is_responsive(now))
     }
 
     /// The alive members that exchange unicast advertisements with `member` in both directions, by
     /// their latest reports. Votes need that path, because multicast advertisements don't carry
     /// them.
-    pub(crate) fn connected_to(
+    pub(crate) fn with_two_way_unicast_to(
         &self,
         id: MemberId,
         member: &Member,
         now: Time,
     ) -> impl Iterator<Item = (MemberId, &Member)> {
         let receives = |receiver: &Member, sender_id: MemberId, sender: &Member| {
-            let max_age = suspect_after(sender.advertisement.interval);
+            let max_age = silence_until_suspect(sender.advertisement.interval);
             receiver
                 .advertisement
                 .receives_unicast_from(sender_id, max_age)
@@ -652,7 +669,7 @@ impl Members {
     /// The alive or suspect members that exchange unicast advertisements with this node, `me`. Each
     /// had received this node within `time` when it last advertised. Advertisements that arrived
     /// before `since` don't count.
-    pub(crate) fn receivers_of(
+    pub(crate) fn exchanging_unicast_with_me(
         &self,
         me: MemberId,
         time: Duration,
@@ -661,7 +678,7 @@ impl Members {
     ) -> impl Iterator<Item = (MemberId, &Member)> {
         self.alive_or_suspect(now).filter(move |(_, member)| {
             member.unicast_at >= since
-                && !member.lacks_unicast()
+                && !member.is_received_only_by_multicast()
                 && member.advertisement.receives_unicast_from(me, time)
         })
     }
@@ -672,7 +689,12 @@ impl Members {
         let recent = self
             .values()
             .filter(|member| now.since(member.last_seen_at) < LOSS_WINDOW);
-        let losses = recent.map(|member| (member.losses.is_measured(), member.losses.per_mille()));
+        let losses = recent.map(|member| {
+            (
+                member.losses.has_enough_samples(),
+                member.losses.per_mille(),
+            )
+        });
         losses
             .max()
             .map_or(MAX_LOSS, |(_, loss)| loss.min(MAX_LOSS))
@@ -689,13 +711,13 @@ impl Members {
 
     /// Whether this node has members, and each of them has been silent for four advertisement
     /// intervals, is known to be dead, or is leaving.
-    pub fn all_gone(&self, now: Time) -> bool {
+    pub fn are_all_unresponsive(&self, now: Time) -> bool {
         !self.list.is_empty() && self.values().all(|member| !member.is_responsive(now))
     }
 
     /// Whether all members are dead or have left, and at least one of them fell silent without a
     /// resignation. This node may then be the one that has lost its network.
-    pub fn all_lost(&self, now: Time) -> bool {
+    pub fn are_all_gone_and_any_vanished(&self, now: Time) -> bool {
         let is_lost =
             |member: &Member| member.state(now) == MemberState::Dead && !member.confirmed_dead;
         self.alive_or_suspect(now).next().is_none() && self.values().any(is_lost)
@@ -736,7 +758,11 @@ impl Member {
 
     /// Whether the advertisement with this sequence number, or a later one, has arrived already
     /// from the daemon process that `incarnation` identifies.
-    pub(crate) fn has_advertised(&self, incarnation: Incarnation, sequence: u64) -> bool {
+    pub(crate) fn has_received_advertisement(
+        &self,
+        incarnation: Incarnation,
+        sequence: u64,
+    ) -> bool {
         self.incarnation == incarnation && sequence <= self.advertisement.sequence
     }
 
@@ -747,7 +773,7 @@ impl Member {
     }
 
     /// What the member's newest advertisement contains about a VIP.
-    pub fn advertised(&self, vip: VipId) -> Option<&VipAdvertisement> {
+    pub fn advertised_vip_entry(&self, vip: VipId) -> Option<&VipAdvertisement> {
         let vips = &self.advertisement.vips;
         vips.binary_search_by_key(&vip, |advertised| advertised.vip)
             .ok()
@@ -756,13 +782,13 @@ impl Member {
 
     /// Whether the member has been silent long enough that another node may have taken over its
     /// VIPs. Call this before its new advertisement is stored.
-    pub fn is_returning(&self, now: Time) -> bool {
+    pub fn is_returning_after_silence(&self, now: Time) -> bool {
         now.since(self.last_seen_at) >= self.advertisement.interval * RETURNING_INTERVALS
     }
 
     /// When the member last received an advertisement from `other`.
     pub fn last_receipt_from(&self, other: MemberId) -> Option<Time> {
-        Some(self.advertised_at - self.advertisement.age_of(other)?)
+        Some(self.advertised_at - self.advertisement.time_since_receipt_from(other)?)
     }
 
     /// Whether the member and this node, `me`, receive each other and the same other nodes.
@@ -773,7 +799,7 @@ impl Member {
     /// Whether only one of two nodes, this one and another one, receives this member's
     /// advertisements. `their_age` is the time since the other node received one; `None` if it
     /// never has.
-    fn is_received_by_one(&self, their_age: Option<Duration>, now: Time) -> bool {
+    fn is_received_by_only_one_of_two(&self, their_age: Option<Duration>, now: Time) -> bool {
         let interval = self.advertisement.interval;
         let own_age = now.since(self.last_seen_at);
         let their_age = their_age.unwrap_or(Duration::MAX);
@@ -782,7 +808,7 @@ impl Member {
     }
 
     /// Whether the member's multicast advertisements arrive here, while its unicast ones don't.
-    fn lacks_unicast(&self) -> bool {
+    fn is_received_only_by_multicast(&self) -> bool {
         let gap = self.last_seen_at.since(self.unicast_at);
         gap > self.advertisement.interval * RESPONSIVE_INTERVALS
     }
@@ -790,7 +816,7 @@ impl Member {
     /// Whether unicast works in both directions between the member and this node, `me`: neither of
     /// them receives only the other one's multicast advertisements.
     pub(crate) fn has_unicast_with(&self, me: MemberId) -> bool {
-        !self.lacks_unicast() && !self.advertisement.lacks_unicast_from(me)
+        !self.is_received_only_by_multicast() && !self.advertisement.lacks_unicast_from(me)
     }
 
     /// When the member becomes suspect if it stays silent.
@@ -800,7 +826,7 @@ impl Member {
 
     fn record_arrival(&mut self, at: Time) {
         self.last_seen_at = self.last_seen_at.max(at);
-        self.suspect_at = self.last_seen_at + suspect_after(self.advertisement.interval);
+        self.suspect_at = self.last_seen_at + silence_until_suspect(self.advertisement.interval);
         self.unresponsive_at =
             self.last_seen_at + self.advertisement.interval * RESPONSIVE_INTERVALS;
     }
@@ -819,14 +845,14 @@ impl Member {
 
     /// Whether the member's state is `Alive` or `Suspect`: it has not left, and doesn't count as
     /// dead yet.
-    pub fn is_present(&self, now: Time) -> bool {
+    pub fn is_alive_or_suspect(&self, now: Time) -> bool {
         self.state(now) <= MemberState::Suspect
     }
 
     /// Whether the member may have open client connections: it is alive or suspect, or it is
     /// leaving and still advertises. A stopping node does that while its connections drain.
     pub(crate) fn may_have_connections(&self, now: Time) -> bool {
-        self.is_present(now) || self.advertisement.leaving && now < self.unresponsive_at
+        self.is_alive_or_suspect(now) || self.advertisement.leaving && now < self.unresponsive_at
     }
 
     /// Whether the member runs, and has advertised within four of its intervals.
@@ -841,7 +867,7 @@ impl Member {
     }
 
     /// When the member becomes suspect, unresponsive and dead if it stays silent.
-    pub(crate) fn timeouts(&self) -> [Time; 3] {
+    pub(crate) fn silence_deadlines(&self) -> [Time; 3] {
         [self.suspect_at, self.unresponsive_at, self.dead_at()]
     }
 
@@ -860,7 +886,7 @@ impl Member {
         }
     }
 
-    fn news_since(&self, before: &Self) -> News {
+    fn changes_since(&self, before: &Self) -> News {
         let new = &self.advertisement;
         let old = &before.advertisement;
         let [new_tests, old_tests] =
@@ -901,6 +927,6 @@ fn without_ages(vip: &VipAdvertisement) -> VipAdvertisement {
 
 /// How long a member with this advertisement interval may be silent before its failure is
 /// suspected.
-pub fn suspect_after(interval: Duration) -> Duration {
+pub fn silence_until_suspect(interval: Duration) -> Duration {
     interval * SUSPECT_HALF_INTERVALS / 2
 }

@@ -106,7 +106,7 @@ pub struct Absence {
 impl NodeRecord {
     /// Whether the node should be running: the configuration file names it, or it has neither
     /// stopped cleanly nor been removed by an operator.
-    pub fn is_expected(&self) -> bool {
+    pub fn is_expected_to_run(&self) -> bool {
         self.is_named || !(self.has_stopped() || self.is_forgotten())
     }
 
@@ -124,7 +124,7 @@ impl NodeRecord {
         self.absence.is_some_and(|absence| absence.is_forgotten)
     }
 
-    fn forget(&mut self) {
+    fn mark_forgotten_if_absent(&mut self) {
         if let Some(absence) = &mut self.absence {
             absence.is_forgotten = true;
         }
@@ -132,7 +132,7 @@ impl NodeRecord {
 
     /// Whether this record is up to date with the member's present state (running, dead or stopped)
     /// and address.
-    fn is_current(&self, member: &Member, now: Time) -> bool {
+    fn matches_member_state(&self, member: &Member, now: Time) -> bool {
         match member.state(now) {
             MemberState::Alive | MemberState::Suspect => {
                 self.absence.is_none() && self.address == member.address()
@@ -146,7 +146,7 @@ impl NodeRecord {
 impl Named {
     /// Whether this entry of the configuration means the node with this name and address. A
     /// matching name is enough, because DNS can fail, and a node can move to another address.
-    fn matches(&self, name: &str, address: IpAddr) -> bool {
+    fn matches_name_or_address(&self, name: &str, address: IpAddr) -> bool {
         let has_name = match &self.node {
             NamedNode::Listed { name: listed, .. } => listed == name,
             NamedNode::SeedName(host) => host == name || host.split('.').next() == Some(name),
@@ -155,13 +155,13 @@ impl Named {
         has_name || self.addresses.contains(&address)
     }
 
-    fn is_listed(&self) -> bool {
+    fn is_in_cluster_nodes_table(&self) -> bool {
         matches!(self.node, NamedNode::Listed { .. })
     }
 
     /// Whether this entry is a seed's host name, and `address`, to which it resolves, is a loopback
     /// address. Such a name means this node, as in Debian's `/etc/hosts`.
-    fn means_this_node(&self, address: IpAddr) -> bool {
+    fn is_seed_resolving_to_loopback(&self, address: IpAddr) -> bool {
         matches!(self.node, NamedNode::SeedName(_)) && address.is_loopback()
     }
 }
@@ -172,7 +172,7 @@ impl Roster {
     /// names.
     pub(crate) fn new(settings: &Settings, now: Time) -> Self {
         let mut roster = Self::default();
-        roster.reload(settings);
+        roster.reload_configured_nodes(settings);
         for named in &mut roster.named {
             named.is_new = false;
         }
@@ -182,7 +182,7 @@ impl Roster {
 
     /// Replaces the nodes that the configuration file names. A node that doesn't run leaves the
     /// cluster at once if the new file drops or replaces it.
-    pub(crate) fn reload(&mut self, settings: &Settings) {
+    pub(crate) fn reload_configured_nodes(&mut self, settings: &Settings) {
         let before = std::mem::take(&mut self.named);
         let is_kept = |old: &&Named| {
             settings
@@ -194,9 +194,9 @@ impl Roster {
         for record in self.records.values_mut().filter(|record| record.is_named) {
             if !kept
                 .iter()
-                .any(|named| named.matches(&record.name, record.address))
+                .any(|named| named.matches_name_or_address(&record.name, record.address))
             {
-                record.forget();
+                record.mark_forgotten_if_absent();
             }
         }
         for node in &settings.named_nodes {
@@ -212,7 +212,7 @@ impl Roster {
     }
 
     /// Stores the DNS result for a seed's host name.
-    pub(crate) fn record_lookup(&mut self, host: &str, addresses: &[IpAddr]) {
+    pub(crate) fn record_seed_dns_result(&mut self, host: &str, addresses: &[IpAddr]) {
         for named in &mut self.named {
             if named.node.is_seed_name(host) {
                 named.addresses = addresses.to_vec();
@@ -223,7 +223,7 @@ impl Roster {
 
     /// Records a sign that a node runs at an address that has no member, such as a query from
     /// there. The address then gets advertisements for `CONTACT_EXPIRY`.
-    pub(crate) fn record_contact(&mut self, address: IpAddr, now: Time) {
+    pub(crate) fn record_possible_node_at(&mut self, address: IpAddr, now: Time) {
         if self.contacts.len() < MAX_CONTACTS || self.contacts.contains_key(&address) {
             self.contacts.insert(address, now + CONTACT_EXPIRY);
             self.has_changed |= !self.recipients.contains(&address);
@@ -238,7 +238,7 @@ impl Roster {
 
     /// Stores another member's record of an absent node. `wall_clock` is the time `now` in
     /// milliseconds since the epoch.
-    pub(crate) fn record_report(
+    pub(crate) fn record_absence_reported_by_peer(
         &mut self,
         id: MemberId,
         mut record: NodeRecord,
@@ -257,11 +257,11 @@ impl Roster {
 
     /// Removes a node that doesn't run from the cluster, for `chinthe forget`. Does nothing if the
     /// configuration file names the node.
-    pub(crate) fn forget(&mut self, id: MemberId) {
+    pub(crate) fn forget_absent_node(&mut self, id: MemberId) {
         if let Some(record) = self.records.get_mut(&id)
             && !record.is_named
         {
-            record.forget();
+            record.mark_forgotten_if_absent();
             self.has_changed = true;
         }
     }
@@ -275,7 +275,7 @@ impl Roster {
     /// configuration, other nodes' reports and the expiry times. Returns whether the list has
     /// changed.
     pub(crate) fn update(&mut self, members: &Members, settings: &Settings, now: Time) -> bool {
-        self.record_members(members, now);
+        self.update_records_from_members(members, now);
         let is_expired = |record: &NodeRecord| {
             record.absence.is_some() && !record.is_named && now >= record.expires_at
         };
@@ -285,23 +285,23 @@ impl Roster {
             return false;
         }
         let records_before = self.records.clone();
-        self.apply_file();
-        self.merge_reports(settings.me);
-        self.remove_replaced(settings.address);
+        self.mark_nodes_named_in_config();
+        self.merge_absences_reported_by_peers(settings.me);
+        self.remove_nodes_with_reused_address(settings.address);
         self.records.retain(|_, record| !is_expired(record));
-        self.remove_surplus();
+        self.remove_absent_nodes_over_limit();
         self.contacts.retain(|_, expires_at| now < *expires_at);
-        self.find_missing(settings);
+        self.mark_unseen_configured_nodes(settings);
         let recipients = self.find_recipients(members, settings.address);
         self.has_changed |= self.records != records_before || self.recipients != recipients;
         self.recipients = recipients;
         std::mem::take(&mut self.has_changed)
     }
 
-    fn record_members(&mut self, members: &Members, now: Time) {
+    fn update_records_from_members(&mut self, members: &Members, now: Time) {
         for (id, member) in members.iter() {
             let known = self.records.get(&id);
-            if known.is_some_and(|record| record.is_current(member, now)) {
+            if known.is_some_and(|record| record.matches_member_state(member, now)) {
                 continue;
             }
             let absence = Absence {
@@ -314,7 +314,7 @@ impl Roster {
                 address: member.address(),
                 admin: known.and_then(|record| record.admin),
                 is_named: known.is_some_and(|record| record.is_named),
-                absence: (!member.is_present(now)).then_some(absence),
+                absence: (!member.is_alive_or_suspect(now)).then_some(absence),
                 expires_at: member.last_seen_at() + RECORD_EXPIRY,
             };
             self.records.insert(id, record);
@@ -325,20 +325,21 @@ impl Roster {
     /// Sets `is_named` in the records of the nodes that the configuration file names. A node that
     /// doesn't run leaves the cluster when it is no longer named, also if a seed's host name has
     /// lost its address.
-    fn apply_file(&mut self) {
+    fn mark_nodes_named_in_config(&mut self) {
         for record in self.records.values_mut() {
             let mut entries = self.named.iter();
-            let is_named = entries.any(|named| named.matches(&record.name, record.address));
+            let is_named =
+                entries.any(|named| named.matches_name_or_address(&record.name, record.address));
             if record.is_named && !is_named {
-                record.forget();
+                record.mark_forgotten_if_absent();
             }
             record.is_named = is_named && !record.is_forgotten();
         }
     }
 
-    fn merge_reports(&mut self, me: MemberId) {
+    fn merge_absences_reported_by_peers(&mut self, me: MemberId) {
         for (id, mut reported) in std::mem::take(&mut self.reported) {
-            let is_named = self.entries_of(&reported).next().is_some();
+            let is_named = self.config_entries_matching(&reported).next().is_some();
             // This node's own file decides about named nodes. Another file neither keeps nor removes one.
             let is_about_other_file = if is_named {
                 reported.is_forgotten()
@@ -355,7 +356,7 @@ impl Roster {
     }
 
     /// Removes each absent node whose address another node has used since.
-    fn remove_replaced(&mut self, own_address: IpAddr) {
+    fn remove_nodes_with_reused_address(&mut self, own_address: IpAddr) {
         let last_use = |record: &NodeRecord| {
             record
                 .absence
@@ -370,36 +371,40 @@ impl Roster {
             .retain(|_, record| last_use(record) == last_uses[&record.address]);
     }
 
-    fn remove_surplus(&mut self) {
+    fn remove_absent_nodes_over_limit(&mut self) {
         let unnamed = self
             .records
             .iter()
             .filter(|(_, record)| record.absence.is_some() && !record.is_named);
         let ranked: BTreeSet<_> = unnamed
-            .map(|(id, record)| (record.is_expected(), record.absence, *id))
+            .map(|(id, record)| (record.is_expected_to_run(), record.absence, *id))
             .collect();
         for (.., id) in ranked.iter().rev().skip(MAX_UNNAMED) {
             self.records.remove(id);
         }
     }
 
-    fn find_missing(&mut self, settings: &Settings) {
-        let listed = self.named.iter().filter(|named| named.is_listed());
+    fn mark_unseen_configured_nodes(&mut self, settings: &Settings) {
+        let listed = self
+            .named
+            .iter()
+            .filter(|named| named.is_in_cluster_nodes_table());
         let listed: BTreeSet<IpAddr> = listed.filter_map(|named| named.node.address()).collect();
         for named in &mut self.named {
-            let is_this_node = named.matches(&settings.name, settings.address)
+            let is_this_node = named.matches_name_or_address(&settings.name, settings.address)
                 || named
                     .addresses
                     .iter()
-                    .any(|address| named.means_this_node(*address));
-            let repeats_listed_node = !named.is_listed()
+                    .any(|address| named.is_seed_resolving_to_loopback(*address));
+            let repeats_listed_node = !named.is_in_cluster_nodes_table()
                 && named
                     .addresses
                     .iter()
                     .any(|address| listed.contains(address));
             let mut records = self.records.values();
-            let has_record = records
-                .any(|record| record.is_named && named.matches(&record.name, record.address));
+            let has_record = records.any(|record| {
+                record.is_named && named.matches_name_or_address(&record.name, record.address)
+            });
             named.is_missing = !is_this_node && !repeats_listed_node && !has_record;
             named.is_new &= named.is_missing;
         }
@@ -409,7 +414,9 @@ impl Roster {
         let mut recipients: BTreeSet<IpAddr> = self.contacts.keys().copied().collect();
         for named in &self.named {
             let addresses = named.addresses.iter();
-            recipients.extend(addresses.filter(|address| !named.means_this_node(**address)));
+            recipients.extend(
+                addresses.filter(|address| !named.is_seed_resolving_to_loopback(**address)),
+            );
         }
         for (id, record) in self.nodes() {
             // A stopping node needs advertisements until its last connection has ended.
@@ -446,12 +453,14 @@ impl Roster {
     }
 
     /// The other nodes that have advertised at some time, and that should be running now.
-    pub fn expected(&self) -> impl Iterator<Item = &NodeRecord> {
-        self.records.values().filter(|record| record.is_expected())
+    pub fn nodes_expected_to_run(&self) -> impl Iterator<Item = &NodeRecord> {
+        self.records
+            .values()
+            .filter(|record| record.is_expected_to_run())
     }
 
     /// The entries of `[cluster.nodes]` and `seeds` from which no node is known to have advertised.
-    pub fn missing(&self) -> impl Iterator<Item = &Named> {
+    pub fn unseen_configured_nodes(&self) -> impl Iterator<Item = &Named> {
         self.named.iter().filter(|named| named.is_missing)
     }
 
@@ -467,28 +476,28 @@ impl Roster {
 
     /// The nodes that the configuration file names: the entries of `[cluster.nodes]`, and then
     /// those of `seeds`.
-    pub fn entries(&self) -> &[Named] {
+    pub fn configured_nodes(&self) -> &[Named] {
         &self.named
     }
 
     /// The entries of `[cluster.nodes]` and `seeds` that match the name or address of the node in
     /// `record`.
-    pub fn entries_of(&self, record: &NodeRecord) -> impl Iterator<Item = &Named> {
+    pub fn config_entries_matching(&self, record: &NodeRecord) -> impl Iterator<Item = &Named> {
         self.named
             .iter()
-            .filter(|named| named.matches(&record.name, record.address))
+            .filter(|named| named.matches_name_or_address(&record.name, record.address))
     }
 
     /// The records of all nodes that don't run, to be sent by gossip. They include the tombstones:
     /// the records of nodes that are no longer expected.
-    pub fn absent(&self) -> impl Iterator<Item = &NodeRecord> {
+    pub fn absent_node_records(&self) -> impl Iterator<Item = &NodeRecord> {
         self.records
             .values()
             .filter(|record| record.absence.is_some())
     }
 
     /// The record of the node with this id, even if an operator has removed that node.
-    pub(super) fn record(&self, id: MemberId) -> Option<&NodeRecord> {
+    pub(super) fn get_including_forgotten(&self, id: MemberId) -> Option<&NodeRecord> {
         self.records.get(&id)
     }
 }

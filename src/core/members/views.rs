@@ -12,7 +12,7 @@ pub struct Views {
 
 impl Views {
     /// Stores the result of a member's health checks of the backend.
-    pub fn record(&mut self, member: MemberId, verdict: Verdict) {
+    pub fn set_verdict(&mut self, member: MemberId, verdict: Verdict) {
         self.verdicts.insert(member, verdict);
     }
 
@@ -54,7 +54,7 @@ impl Views {
     /// The verdict of the majority of the members that know the backend's health. A tie is up: a
     /// member that reaches the backend proves that it works, while the others may have lost their
     /// own network.
-    pub fn agreed(&self) -> Verdict {
+    pub fn majority_verdict(&self) -> Verdict {
         match (self.count(Verdict::Up), self.count(Verdict::Down)) {
             (0, 0) => Verdict::Unknown,
             (up, down) if up >= down => Verdict::Up,
@@ -71,12 +71,12 @@ mod tests {
     fn only_the_verdicts_of_selected_members_count() {
         let mut all = Views::default();
         for (member, verdict) in [(1, Verdict::Up), (2, Verdict::Up), (3, Verdict::Down)] {
-            all.record(MemberId(member), verdict);
+            all.set_verdict(MemberId(member), verdict);
         }
-        assert_eq!(all.agreed(), Verdict::Up);
+        assert_eq!(all.majority_verdict(), Verdict::Up);
         let selected = all.filter_members(|member| member == MemberId(3));
         assert_eq!(
-            (selected.agreed(), selected.iter().count()),
+            (selected.majority_verdict(), selected.iter().count()),
             (Verdict::Down, 1)
         );
     }
@@ -100,9 +100,9 @@ mod tests {
                     'D' => Verdict::Down,
                     _ => Verdict::Unknown,
                 };
-                views.record(MemberId(member as u64), verdict);
+                views.set_verdict(MemberId(member as u64), verdict);
             }
-            assert_eq!(views.agreed(), agreed, "{letters}");
+            assert_eq!(views.majority_verdict(), agreed, "{letters}");
         }
     }
 }

@@ -22,7 +22,7 @@ pub enum Balance {
 /// properties are stated.
 impl Balance {
     /// Whether the method is a fixed round-robin cycle, which depends on neither client nor load.
-    pub const fn follows_cycle(self) -> bool {
+    pub const fn is_round_robin_cycle(self) -> bool {
         match self {
             Self::RoundRobin => true,
             Self::LeastConnections | Self::Source | Self::First | Self::Random => false,
@@ -49,7 +49,7 @@ impl Balance {
     /// has failed, until the health check marks that backend as down. Such a method has no fallback
     /// backends. Its UDP sessions also stay at an *ejected* address, which is one to which a
     /// client's connection has just failed.
-    pub const fn waits_for_verdict(self) -> bool {
+    pub const fn keeps_backend_until_marked_down(self) -> bool {
         match self {
             Self::First => true,
             Self::RoundRobin | Self::LeastConnections | Self::Source | Self::Random => false,
@@ -58,7 +58,7 @@ impl Balance {
 
     /// Whether the method always sends a client to the same backend, as long as that is up.
     pub const fn is_sticky(self) -> bool {
-        self.needs_client_address() || self.waits_for_verdict()
+        self.needs_client_address() || self.keeps_backend_until_marked_down()
     }
 }
 

@@ -65,7 +65,7 @@ impl CheckFailure {
 
     /// Whether the health check got a reply, but not the expected one: a wrong HTTP status, a wrong
     /// text, or a failed command other than by a timeout.
-    pub fn is_reply(&self) -> bool {
+    pub fn is_unexpected_reply(&self) -> bool {
         matches!(
             self.kind(),
             FailureKind::Status | FailureKind::Answer | FailureKind::Command

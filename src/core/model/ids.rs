@@ -25,7 +25,7 @@ impl VipId {
     /// second id (R22 of `PROTOCOL.md`). Applied to the second id, the function returns the first
     /// one.
     #[must_use]
-    pub const fn counterpart(self) -> Self {
+    pub const fn id_for_added_addresses(self) -> Self {
         Self(!self.0)
     }
 }
@@ -70,7 +70,7 @@ impl PortId {
 /// One address of one backend. Several backends of a service can have the same address, for example
 /// a database server as a replica and as the primary.
 ///
-/// Endpoints are ordered by address first, which [`Pool::state_at`](crate::Pool::state_at) needs.
+/// Endpoints are ordered by address first, which [`Pool::state_at_address`](crate::Pool::state_at_address) needs.
 /// They are serialized as pairs, because daemons of different versions exchange their lists of
 /// backends (`Pool`) during an upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -90,7 +90,7 @@ impl EndpointId {
 
     /// A 32-bit hash of the backend's id and address, which stands for this endpoint in
     /// advertisements. It is the same on all nodes and in all versions.
-    pub fn short(self) -> u32 {
+    pub fn short_hash(self) -> u32 {
         let ip = match self.address.ip() {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
             IpAddr::V6(ip) => ip.to_bits(),

@@ -49,7 +49,7 @@ impl Indicator {
 
     /// The cause that is reported when a VIP moves because this indicator (a node's test of itself)
     /// fails on the holder.
-    pub(crate) fn cause(self) -> Cause {
+    pub(crate) fn failover_cause(self) -> Cause {
         match self {
             Self::Gateway(_) => Cause::GatewaySilent,
             Self::DefaultRoute(_) => Cause::NoDefaultRoute,

@@ -22,7 +22,7 @@ pub enum LinkState {
 
 impl LinkState {
     /// Why this state of the interface makes the node ineligible for the VIP; `None` if it doesn't.
-    pub(crate) const fn ineligibility(self) -> Option<Cause> {
+    pub(crate) const fn ineligibility_cause(self) -> Option<Cause> {
         match self {
             Self::Up | Self::Partial => None,
             Self::Down => Some(Cause::LinkDown),

@@ -27,7 +27,7 @@ pub struct BackendLoad {
 impl BackendLoad {
     /// How many connections this backend address would have without a connection limit: the open
     /// ones plus the waiting clients.
-    pub fn demand(self) -> u32 {
+    pub fn open_and_waiting(self) -> u32 {
         self.open.saturating_add(self.waiting)
     }
 }

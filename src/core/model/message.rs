@@ -248,7 +248,7 @@ impl Listeners {
     /// A copy with at most `MAX_ADVERTISED` ports, for an advertisement. Ports with a full accept
     /// queue are kept first: that state excuses a failed check of the port, so an overload by
     /// clients can't move a VIP.
-    pub(crate) fn advertised(&self) -> Self {
+    pub(crate) fn truncated_for_advertisement(&self) -> Self {
         let mut entries: Vec<_> = self.0.clone().into_iter().collect();
         entries.sort_by_key(|(_, state)| *state != ListenerState::Full);
         Self(entries.into_iter().take(Self::MAX_ADVERTISED).collect())
@@ -280,7 +280,7 @@ pub enum ListenerState {
 impl Advertisement {
     /// How long before this advertisement its sender had last received an advertisement from
     /// `other`; `None` if it doesn't list that node. `last_seen` has to be sorted by member.
-    pub(crate) fn age_of(&self, other: MemberId) -> Option<Duration> {
+    pub(crate) fn time_since_receipt_from(&self, other: MemberId) -> Option<Duration> {
         let list = &self.last_seen;
         let position = list.binary_search_by_key(&other, |seen| seen.member).ok()?;
         Some(list[position].age)
@@ -290,7 +290,9 @@ impl Advertisement {
     /// advertisement. That is so if the sender had received `other` less than `max_age` before, and
     /// not only by multicast.
     pub(crate) fn receives_unicast_from(&self, other: MemberId, max_age: Duration) -> bool {
-        let is_recent = self.age_of(other).is_some_and(|age| age < max_age);
+        let is_recent = self
+            .time_since_receipt_from(other)
+            .is_some_and(|age| age < max_age);
         is_recent && !self.lacks_unicast_from(other)
     }
 
@@ -301,7 +303,7 @@ impl Advertisement {
     }
 
     /// Whether any VIP is in this state on the sender.
-    pub(crate) fn has_vip_in(&self, state: VipState) -> bool {
+    pub(crate) fn has_vip_in_state(&self, state: VipState) -> bool {
         self.vips.iter().any(|vip| vip.state == state)
     }
 }
@@ -458,7 +460,7 @@ pub struct Fitness {
 impl Fitness {
     /// The number of faults by which nodes are ranked for a VIP, fewest first: the failed
     /// self-tests, plus the ports that were unreachable when the node last held the VIP.
-    pub fn all_faults(&self) -> u8 {
+    pub fn total_fault_count(&self) -> u8 {
         self.faults.saturating_add(self.hidden_faults)
     }
 }

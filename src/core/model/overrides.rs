@@ -162,7 +162,7 @@ impl Override {
     /// The tombstone that ends this override: an entry with the default value and a slightly later
     /// stamp. All nodes derive the same tombstone, and each later command of an operator replaces
     /// it.
-    pub(crate) fn end(self) -> Self {
+    pub(crate) fn to_tombstone(self) -> Self {
         let value = match self.value.kind() {
             OverrideKind::State => OverrideValue::State(AdminState::Ready),
             OverrideKind::Weight => OverrideValue::Weight(None),
@@ -200,7 +200,7 @@ pub struct OverridesFull;
 impl Overrides {
     /// Stores an override. Returns `false` if the same or a later one is stored already. Fails if
     /// the table is full and no stored override can be dropped.
-    pub fn apply(
+    pub fn insert_if_newer(
         &mut self,
         target: OverrideTarget,
         entry: Override,
@@ -208,7 +208,9 @@ impl Overrides {
         let key = (target, entry.value.kind());
         match self.entries.get(&key) {
             Some(known) if known.stamp >= entry.stamp => return Ok(false),
-            None if self.entries.len() >= MAX_OVERRIDES => self.make_room(entry.stamp)?,
+            None if self.entries.len() >= MAX_OVERRIDES => {
+                self.evict_oldest_obsolete(entry.stamp)?
+            }
             Some(_) | None => {}
         }
         self.entries.insert(key, entry);
@@ -217,7 +219,7 @@ impl Overrides {
 
     /// Makes room in the full table: removes the oldest override that no longer changes anything,
     /// if it is older than `stamp`. All nodes remove the same one. Fails if there is none.
-    fn make_room(&mut self, stamp: Stamp) -> Result<(), OverridesFull> {
+    fn evict_oldest_obsolete(&mut self, stamp: Stamp) -> Result<(), OverridesFull> {
         let is_over = |entry: &Override| {
             entry.value.is_default()
                 || entry
@@ -244,7 +246,7 @@ impl Overrides {
 
     /// The logical time for a new operator override. It is later than that of all stored overrides,
     /// even if the wall clock was set back. `wall_clock` is in milliseconds since the Unix epoch.
-    pub fn stamp(&self, wall_clock: u64, writer: MemberId) -> Stamp {
+    pub fn next_stamp(&self, wall_clock: u64, writer: MemberId) -> Stamp {
         let latest = self
             .entries
             .values()
@@ -259,7 +261,12 @@ impl Overrides {
 
     /// The state and the weight that operators have set for a backend. Of an override for this
     /// service and one for all services, the later one counts.
-    pub fn backend(&self, service: &str, backend: &str, now: Time) -> (AdminState, Option<u16>) {
+    pub fn backend_state_and_weight(
+        &self,
+        service: &str,
+        backend: &str,
+        now: Time,
+    ) -> (AdminState, Option<u16>) {
         let targets = [
             OverrideTarget::Backend {
                 service: service.into(),
@@ -269,22 +276,22 @@ impl Overrides {
                 backend: backend.into(),
             },
         ];
-        let weight = match self.latest(&targets, OverrideKind::Weight, now) {
+        let weight = match self.latest_unexpired_value(&targets, OverrideKind::Weight, now) {
             Some(OverrideValue::Weight(weight)) => weight,
             _none => None,
         };
-        (self.state(&targets, now), weight)
+        (self.latest_admin_state(&targets, now), weight)
     }
 
     /// The state that operators have set for the node with this name; `Ready` if there is none.
-    pub fn node(&self, node: &str, now: Time) -> AdminState {
-        self.state(&[OverrideTarget::Node { node: node.into() }], now)
+    pub fn node_state(&self, node: &str, now: Time) -> AdminState {
+        self.latest_admin_state(&[OverrideTarget::Node { node: node.into() }], now)
     }
 
     /// The node to which an operator has moved the VIP with this name; `None` if no such move is in
     /// effect.
-    pub fn pin(&self, vip: &str, now: Time) -> Option<MemberId> {
-        match self.latest(
+    pub fn pinned_holder(&self, vip: &str, now: Time) -> Option<MemberId> {
+        match self.latest_unexpired_value(
             &[OverrideTarget::Vip { vip: vip.into() }],
             OverrideKind::Holder,
             now,
@@ -296,7 +303,7 @@ impl Overrides {
 
     /// The logical time of an operator's latest move of a VIP, even if that move has ended. It
     /// distinguishes a repeated move from the earlier one.
-    pub(crate) fn move_stamp(&self, vip: &str) -> Option<Stamp> {
+    pub(crate) fn latest_move_stamp(&self, vip: &str) -> Option<Stamp> {
         let target = OverrideTarget::Vip { vip: vip.into() };
         let entry = self.entries.get(&(target, OverrideKind::Holder))?;
         Some(entry.stamp)
@@ -318,8 +325,8 @@ impl Overrides {
             .min()
     }
 
-    fn state(&self, targets: &[OverrideTarget], now: Time) -> AdminState {
-        match self.latest(targets, OverrideKind::State, now) {
+    fn latest_admin_state(&self, targets: &[OverrideTarget], now: Time) -> AdminState {
+        match self.latest_unexpired_value(targets, OverrideKind::State, now) {
             Some(OverrideValue::State(state)) => state,
             _none => AdminState::Ready,
         }
@@ -327,7 +334,7 @@ impl Overrides {
 
     /// The value of the latest override for any of these targets, unless it has expired. An expired
     /// override still replaces the earlier ones, so it stays stored.
-    fn latest(
+    fn latest_unexpired_value(
         &self,
         targets: &[OverrideTarget],
         kind: OverrideKind,
@@ -375,13 +382,17 @@ mod tests {
     fn state_after(entries: &[Override]) -> AdminState {
         let mut overrides = Overrides::default();
         for entry in entries {
-            overrides.apply(web1(), *entry).expect("there is room");
+            overrides
+                .insert_if_newer(web1(), *entry)
+                .expect("there is room");
         }
         state_of_web1(&overrides)
     }
 
     fn state_of_web1(overrides: &Overrides) -> AdminState {
-        overrides.backend("myweb", "web1", Time::ZERO).0
+        overrides
+            .backend_state_and_weight("myweb", "web1", Time::ZERO)
+            .0
     }
 
     #[test]
@@ -408,10 +419,15 @@ mod tests {
             expires_at: Some(end),
             ..set_state(AdminState::Drain, 1, 1)
         };
-        overrides.apply(web1(), drain).expect("there is room");
+        overrides
+            .insert_if_newer(web1(), drain)
+            .expect("there is room");
         assert_eq!(state_of_web1(&overrides), AdminState::Drain);
         assert_eq!(overrides.deadline(Time::ZERO), Some(end));
-        assert_eq!(overrides.backend("myweb", "web1", end).0, AdminState::Ready);
+        assert_eq!(
+            overrides.backend_state_and_weight("myweb", "web1", end).0,
+            AdminState::Ready
+        );
         assert_eq!(overrides.deadline(end), None);
     }
 
@@ -422,19 +438,21 @@ mod tests {
             backend: "web1".into(),
         };
         overrides
-            .apply(everywhere.clone(), set_state(AdminState::Maint, 1, 1))
+            .insert_if_newer(everywhere.clone(), set_state(AdminState::Maint, 1, 1))
             .expect("there is room");
         assert_eq!(state_of_web1(&overrides), AdminState::Maint);
         overrides
-            .apply(web1(), set_state(AdminState::Ready, 2, 1))
+            .insert_if_newer(web1(), set_state(AdminState::Ready, 2, 1))
             .expect("there is room");
         assert_eq!(state_of_web1(&overrides), AdminState::Ready);
         assert_eq!(
-            overrides.backend("other", "web1", Time::ZERO).0,
+            overrides
+                .backend_state_and_weight("other", "web1", Time::ZERO)
+                .0,
             AdminState::Maint
         );
         overrides
-            .apply(everywhere, set_state(AdminState::Drain, 3, 1))
+            .insert_if_newer(everywhere, set_state(AdminState::Drain, 3, 1))
             .expect("there is room");
         assert_eq!(state_of_web1(&overrides), AdminState::Drain);
     }
@@ -443,11 +461,11 @@ mod tests {
     fn a_new_stamp_is_later_than_all_known_ones_even_if_the_clock_was_set_back() {
         let mut overrides = Overrides::default();
         overrides
-            .apply(web1(), set_state(AdminState::Drain, 1_000_000, 1))
+            .insert_if_newer(web1(), set_state(AdminState::Drain, 1_000_000, 1))
             .expect("there is room");
-        assert_eq!(overrides.stamp(5, MemberId(2)).milliseconds, 1_000_001);
+        assert_eq!(overrides.next_stamp(5, MemberId(2)).milliseconds, 1_000_001);
         assert_eq!(
-            overrides.stamp(2_000_000, MemberId(2)).milliseconds,
+            overrides.next_stamp(2_000_000, MemberId(2)).milliseconds,
             2_000_000
         );
     }
@@ -460,11 +478,11 @@ mod tests {
                 node: format!("n{n}"),
             };
             overrides
-                .apply(target, set_state(AdminState::Drain, 1, 1))
+                .insert_if_newer(target, set_state(AdminState::Drain, 1, 1))
                 .expect("there is room");
         }
         assert_eq!(
-            overrides.apply(web1(), set_state(AdminState::Drain, 2, 1)),
+            overrides.insert_if_newer(web1(), set_state(AdminState::Drain, 2, 1)),
             Err(OverridesFull)
         );
     }
@@ -479,18 +497,20 @@ mod tests {
         };
         let mut overrides = Overrides::default();
         overrides
-            .apply(everywhere, set_state(AdminState::Drain, 1, 1))
+            .insert_if_newer(everywhere, set_state(AdminState::Drain, 1, 1))
             .expect("there is room");
         // This override restores the default, but still has an effect: it cancels the drain for all
         // services.
         overrides
-            .apply(web1(), set_state(AdminState::Ready, 2, 1))
+            .insert_if_newer(web1(), set_state(AdminState::Ready, 2, 1))
             .expect("there is room");
         let expired = Override {
             expires_unix_ms: Some(10),
             ..set_state(AdminState::Drain, 3, 1)
         };
-        overrides.apply(node(0), expired).expect("there is room");
+        overrides
+            .insert_if_newer(node(0), expired)
+            .expect("there is room");
         for n in 1..MAX_OVERRIDES - 2 {
             let state = if n == 1 {
                 AdminState::Ready
@@ -498,27 +518,27 @@ mod tests {
                 AdminState::Drain
             };
             overrides
-                .apply(node(n), set_state(state, 3 + n as u64, 1))
+                .insert_if_newer(node(n), set_state(state, 3 + n as u64, 1))
                 .expect("there is room");
         }
         let stored =
             |overrides: &Overrides, n| overrides.iter().any(|(target, _)| *target == node(n));
         assert_eq!(
-            overrides.apply(node(1000), set_state(AdminState::Drain, 3, 0)),
+            overrides.insert_if_newer(node(1000), set_state(AdminState::Drain, 3, 0)),
             Err(OverridesFull)
         );
         assert_eq!(
-            overrides.apply(node(1001), set_state(AdminState::Drain, 20_000, 1)),
+            overrides.insert_if_newer(node(1001), set_state(AdminState::Drain, 20_000, 1)),
             Ok(true)
         );
         assert!(!stored(&overrides, 0) && stored(&overrides, 1));
         assert_eq!(
-            overrides.apply(node(1002), set_state(AdminState::Drain, 20_001, 1)),
+            overrides.insert_if_newer(node(1002), set_state(AdminState::Drain, 20_001, 1)),
             Ok(true)
         );
         assert!(!stored(&overrides, 1));
         assert_eq!(
-            overrides.apply(node(1003), set_state(AdminState::Drain, 20_002, 1)),
+            overrides.insert_if_newer(node(1003), set_state(AdminState::Drain, 20_002, 1)),
             Err(OverridesFull)
         );
         assert_eq!(state_of_web1(&overrides), AdminState::Ready);
@@ -542,8 +562,8 @@ mod tests {
             }
             let [mut one, mut other] = [Overrides::default(), Overrides::default()];
             for (entry, rotated) in entries.into_iter().zip(rotated) {
-                one.apply(web1(), entry).expect("there is room");
-                other.apply(web1(), rotated).expect("there is room");
+                one.insert_if_newer(web1(), entry).expect("there is room");
+                other.insert_if_newer(web1(), rotated).expect("there is room");
             }
             prop_assert_eq!(one, other);
         }

@@ -77,7 +77,7 @@ pub enum Reason {
 impl Reason {
     /// Whether the reason ends by itself within seconds. The node then gets the VIP, unless another
     /// reason follows.
-    pub const fn is_brief(self) -> bool {
+    pub const fn is_transient(self) -> bool {
         matches!(
             self,
             Self::Recovering

@@ -280,7 +280,7 @@ pub struct VipSettings {
 impl VipSettings {
     /// The VIP whose election decides which node holds this one: the first VIP of its group, or
     /// this VIP itself if it has no group.
-    pub(crate) fn elected_as(&self) -> VipId {
+    pub(crate) fn group_leader_or_self(&self) -> VipId {
         self.leader.unwrap_or(self.id)
     }
 
@@ -299,7 +299,7 @@ impl VipSettings {
     }
 
     /// Whether any connections should continue on the old holder after a planned move.
-    pub(crate) fn drains(&self) -> bool {
+    pub(crate) fn drains_after_move(&self) -> bool {
         self.has_service() || self.has_local_ports() && !self.drain_timeout.is_zero()
     }
 }

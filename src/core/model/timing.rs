@@ -91,14 +91,14 @@ pub struct Timing {
 impl Timing {
     /// How long the guard process keeps a VIP's addresses after the daemon's last renewal: a little
     /// longer than `hang_timeout`, and at least about three advertisement intervals.
-    pub const fn hold(self) -> Duration {
+    pub const fn vip_hold_time(self) -> Duration {
         let beyond = min(
-            fraction(self.hang_timeout, 1, 20),
+            scale_duration(self.hang_timeout, 1, 20),
             Duration::from_millis(100),
         );
         max(
             self.hang_timeout.saturating_add(beyond),
-            min(fraction(self.interval, 21, 8), THREE_LONG_INTERVALS),
+            min(scale_duration(self.interval, 21, 8), THREE_LONG_INTERVALS),
         )
     }
 
@@ -114,50 +114,60 @@ impl Timing {
 
     /// How long a holder may need to get its VIP back when its network returns after a pause. The
     /// node that has taken over keeps the VIP for `hang_timeout` if it has just started.
-    pub(crate) const fn failback(self) -> Duration {
+    pub(crate) const fn max_failback_time(self) -> Duration {
         self.hang_timeout.saturating_add(Duration::from_secs(1))
     }
 
     /// How long each multicast advertisement of a holder keeps its fence open. The fence is a
     /// packet filter that drops the VIP's packets when it closes, and so silences a hung node.
-    pub const fn fence(self) -> Duration {
-        self.hold()
-            .saturating_add(if self.interval.as_micros() <= HOLD_RENEWAL.as_micros() {
+    pub const fn fence_open_time(self) -> Duration {
+        self.vip_hold_time().saturating_add(
+            if self.interval.as_micros() <= HOLD_RENEWAL.as_micros() {
                 FENCE_MARGIN
             } else {
                 // The hold can be renewed up to one interval after the last beacon.
                 self.interval.saturating_add(HOLD_RENEWAL)
-            })
+            },
+        )
     }
 
     /// How long a vote for a VIP's holder is valid, with `quorum = "majority"`. If the vote reaches
     /// the holder within 30 ms, it outlasts the time for which one advertisement keeps the holder's
     /// fence open. The fence is the packet filter that silences a hung node.
-    pub const fn grant(self) -> Duration {
-        let for_fence = fraction(
-            self.fence().saturating_add(Duration::from_millis(40)),
+    pub const fn vote_validity(self) -> Duration {
+        let for_fence = scale_duration(
+            self.fence_open_time()
+                .saturating_add(Duration::from_millis(40)),
             16,
             15,
         );
         // A grant should last for five requests, because several in a row can be lost.
-        let for_requests = min(fraction(self.interval, 5, 1), Duration::from_millis(2500));
+        let for_requests = min(
+            scale_duration(self.interval, 5, 1),
+            Duration::from_millis(2500),
+        );
         max(max(for_fence, for_requests), Duration::from_millis(500))
     }
 
     /// How long the daemon waits for a reply of the guard process before it replaces that process.
     /// The new guard has to take over in the time that remains until the VIPs expire.
     pub const fn guard_timeout(self) -> Duration {
-        let rest_of_hold = self.hold().saturating_sub(min(HOLD_RENEWAL, self.interval));
+        let rest_of_hold = self
+            .vip_hold_time()
+            .saturating_sub(min(HOLD_RENEWAL, self.interval));
         max(
-            min(fraction(rest_of_hold, 3, 4), GUARD_ANSWER),
-            fraction(self.hang_timeout, 1, 2),
+            min(scale_duration(rest_of_hold, 3, 4), GUARD_ANSWER),
+            scale_duration(self.hang_timeout, 1, 2),
         )
     }
 
     /// The lifetime with which a VIP's address is added to the kernel, in whole seconds. The kernel
     /// removes the address by itself unless the guard process renews it.
-    pub const fn lease(self) -> Duration {
-        let longest_hold = max(self.longest_hold(), self.hold_with_lost_guard());
+    pub const fn address_lifetime(self) -> Duration {
+        let longest_hold = max(
+            self.max_vip_hold_time(),
+            self.vip_hold_time_after_guard_hang(),
+        );
         let needed = longest_hold
             .saturating_add(LEASE_RENEWAL)
             .saturating_add(LEASE_EARLY);
@@ -166,67 +176,69 @@ impl Timing {
 
     /// How long the kernel surely keeps a VIP's address after the guard process has renewed its
     /// lifetime.
-    pub const fn shortest_lease(self) -> Duration {
-        self.lease().saturating_sub(LEASE_EARLY)
+    pub const fn min_address_lifetime(self) -> Duration {
+        self.address_lifetime().saturating_sub(LEASE_EARLY)
     }
 
     /// How long the kernel can keep a VIP's address, at most, after the guard process has renewed
     /// its lifetime.
-    pub const fn longest_lease(self) -> Duration {
-        self.lease().saturating_add(LEASE_LATE)
+    pub const fn max_address_lifetime(self) -> Duration {
+        self.address_lifetime().saturating_add(LEASE_LATE)
     }
 
     /// How long the guard's firewall rules stay in effect without a renewal: those that silence the
     /// VIPs of a hung node (the fence), and those for draining VIPs.
     pub const fn rule_lifetime(self) -> Duration {
-        self.lease().saturating_add(Duration::from_secs(3))
+        self.address_lifetime()
+            .saturating_add(Duration::from_secs(3))
     }
 
     /// The longest time after its last advertisement for which a failed node can still answer ARP
     /// or ND for a VIP. It is valid for any advertisement interval, and without the packet filter
     /// that normally silences a hung node.
-    pub const fn stale_time(self) -> Duration {
-        self.longest_hold()
+    pub const fn max_stale_address_time(self) -> Duration {
+        self.max_vip_hold_time()
             .saturating_add(GUARD_ANSWER)
-            .saturating_add(self.longest_lease())
+            .saturating_add(self.max_address_lifetime())
     }
 
     /// The longest time for which a guard process keeps a VIP after a renewal, with this
     /// `hang_timeout` and any advertisement interval.
-    const fn longest_hold(self) -> Duration {
-        max(self.hold(), THREE_LONG_INTERVALS)
+    const fn max_vip_hold_time(self) -> Duration {
+        max(self.vip_hold_time(), THREE_LONG_INTERVALS)
     }
 
     /// The longest time for which a node keeps a VIP after the last renewal by a guard process that
     /// then hangs. The daemon first has to notice the hang, and then keeps the VIP while a new
     /// guard starts.
-    const fn hold_with_lost_guard(self) -> Duration {
+    const fn vip_hold_time_after_guard_hang(self) -> Duration {
         HOLD_RENEWAL
             .saturating_add(self.guard_timeout())
             .saturating_add(HOLD_WITHOUT_GUARD)
     }
 
-    const fn check(self) {
-        let hold = self.hold().as_micros();
-        let fence = self.fence().as_micros();
+    const fn assert_timers_are_consistent(self) {
+        let hold = self.vip_hold_time().as_micros();
+        let fence = self.fence_open_time().as_micros();
         let renewal = LEASE_RENEWAL.as_micros();
-        let lease = self.shortest_lease().as_micros();
+        let lease = self.min_address_lifetime().as_micros();
         // A daemon that is late by less than `hang_timeout` keeps its VIPs, and its fence stays
         // open.
         assert!(self.hang_timeout.as_micros() < hold && hold < fence);
         // A hold ends before the kernel can remove the address, so no node advertises an address
         // that it has lost.
         assert!(
-            renewal + hold <= lease && renewal + self.hold_with_lost_guard().as_micros() <= lease
+            renewal + hold <= lease
+                && renewal + self.vip_hold_time_after_guard_hang().as_micros() <= lease
         );
         // The firewall rules that silence an address last for as long as the kernel can have it.
         let rules = self.rule_lifetime().as_micros() - RULE_RENEWAL_TOLERANCE.as_micros();
-        assert!(renewal + self.longest_lease().as_micros() < rules);
+        assert!(renewal + self.max_address_lifetime().as_micros() < rules);
         // A beacon may open the fence only while the grants last, so a fresh grant has to outlast
         // the fence.
-        assert!(fence < grant_for_holder(self.grant()).as_micros());
+        assert!(fence < vote_validity_for_holder(self.vote_validity()).as_micros());
         assert!(GUARD_HEARTBEAT.as_micros() * 2 <= self.guard_timeout().as_micros());
-        assert!(self.lease().as_secs() <= SLOWEST.lease().as_secs());
+        assert!(self.address_lifetime().as_secs() <= SLOWEST.address_lifetime().as_secs());
     }
 }
 
@@ -239,18 +251,18 @@ const _: () = {
                 interval,
                 hang_timeout,
             }
-            .check();
-            hang_timeout = fraction(hang_timeout, 5, 2);
+            .assert_timers_are_consistent();
+            hang_timeout = scale_duration(hang_timeout, 5, 2);
         }
-        interval = fraction(interval, 3, 1);
+        interval = scale_duration(interval, 3, 1);
     }
-    SLOWEST.check();
+    SLOWEST.assert_timers_are_consistent();
 };
 
 /// How long a VIP's holder relies on a vote that is valid for `grant` on the voter. The result is
 /// shorter, to cover clocks whose speeds differ by 6 %, and a guard process that wakes late.
-pub(crate) const fn grant_for_holder(grant: Duration) -> Duration {
-    let margin = fraction(grant, 1, 16).saturating_add(Duration::from_millis(10));
+pub(crate) const fn vote_validity_for_holder(grant: Duration) -> Duration {
+    let margin = scale_duration(grant, 1, 16).saturating_add(Duration::from_millis(10));
     grant.saturating_sub(max(margin, Duration::from_millis(50)))
 }
 
@@ -264,14 +276,14 @@ pub const fn claim_time(vips: usize) -> Duration {
 /// How long a node refrains from acquiring a VIP after another node has announced that it is about
 /// to (R3 and R6 of `PROTOCOL.md`). That is longer than [`claim_time`], to cover the delay of the
 /// packet filter that silences a hung node, and clocks whose rates differ by 6 %.
-pub(crate) const fn claim_wait(vips: usize) -> Duration {
-    fraction(claim_time(vips).saturating_add(FENCE_MARGIN), 16, 15)
+pub(crate) const fn wait_time_for_peer_claim(vips: usize) -> Duration {
+    scale_duration(claim_time(vips).saturating_add(FENCE_MARGIN), 16, 15)
 }
 
 /// The length of one time slot of an election, on a node with this many VIPs. Candidates claim a
 /// VIP without a holder in successive slots, the best one first (R2 of `PROTOCOL.md`). A slot is
 /// long enough for a better node's claim to arrive.
-pub(crate) const fn slot(vips: usize) -> Duration {
+pub(crate) const fn election_slot_time(vips: usize) -> Duration {
     max(Duration::from_millis(20), acquisition_time(vips))
 }
 
@@ -282,7 +294,7 @@ const fn acquisition_time(vips: usize) -> Duration {
 
 // The operators of `Duration` can't be used in constants.
 
-const fn fraction(time: Duration, numerator: u64, denominator: u64) -> Duration {
+const fn scale_duration(time: Duration, numerator: u64, denominator: u64) -> Duration {
     Duration::from_micros(time.as_micros() as u64 * numerator / denominator)
 }
 

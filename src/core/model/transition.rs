@@ -151,7 +151,7 @@ pub enum Cause {
 
 impl Cause {
     /// Whether a node that releases a VIP for this reason still reaches its clients.
-    pub(crate) const fn leaves_holder_working(self) -> bool {
+    pub(crate) const fn old_holder_still_reaches_clients(self) -> bool {
         matches!(
             self,
             Self::Priority

@@ -37,7 +37,7 @@ impl Voters {
     }
 
     /// How many votes are a majority of this list.
-    pub fn needed(&self) -> usize {
+    pub fn majority_size(&self) -> usize {
         self.0.len() / 2 + 1
     }
 }

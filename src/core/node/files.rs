@@ -36,7 +36,7 @@ impl Files {
     /// Records the digest of the configuration file that this node runs. Only a reload of a
     /// different text makes a file the newest one, also a reload back to an earlier text. A start
     /// doesn't.
-    pub(crate) fn record_own(&mut self, file: Digest) {
+    pub(crate) fn record_own_config(&mut self, file: Digest) {
         let Some(before) = self.own.replace(file) else {
             return;
         };
@@ -51,12 +51,12 @@ impl Files {
 
     fn make_newest(&mut self, file: Digest) {
         let generation = self.newest_generation().saturating_add(1);
-        self.learn(&[FileGeneration { file, generation }]);
+        self.merge_generations(&[FileGeneration { file, generation }]);
     }
 
     /// Merges the generations (logical ages) of configuration files, such as those that a member
     /// advertises, into the known ones. Returns whether that has changed anything.
-    pub(crate) fn learn(&mut self, generations: &[FileGeneration]) -> bool {
+    pub(crate) fn merge_generations(&mut self, generations: &[FileGeneration]) -> bool {
         if generations.is_empty() {
             return false;
         }
@@ -94,7 +94,11 @@ impl Files {
 
     /// The generations (logical ages) of configuration files for this node's advertisement. Empty
     /// while all running nodes have the same file and the same newest generation.
-    pub(crate) fn to_advertise(&self, members: &Members, now: Time) -> Vec<FileGeneration> {
+    pub(crate) fn generations_to_advertise(
+        &self,
+        members: &Members,
+        now: Time,
+    ) -> Vec<FileGeneration> {
         let all_agree = members.alive_or_suspect(now).all(|(_, member)| {
             let theirs = member.advertisement();
             Some(theirs.config) == self.own
@@ -115,7 +119,9 @@ mod tests {
     /// A node that starts with the first file, and reloads the others. Each letter is a file.
     fn after(files: &str) -> Files {
         let mut known = Files::default();
-        files.bytes().for_each(|file| known.record_own([file; 8]));
+        files
+            .bytes()
+            .for_each(|file| known.record_own_config([file; 8]));
         known
     }
 
@@ -132,7 +138,7 @@ mod tests {
             ("a", "abcdefghijklmnopqrstuvwxyzb", None),
         ] {
             let mut files = after(own);
-            files.learn(&after(other).known);
+            files.merge_generations(&after(other).known);
             let found = [('a', 'b'), ('b', 'a')]
                 .into_iter()
                 .find(|(file, other)| files.is_older([*file as u8; 8], [*other as u8; 8]));

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 pub(crate) use self::files::Files;
 pub(crate) use self::readiness::Readiness;
-pub(crate) use self::results::{IndicatorResults, REPETITION_TIME, Sample, Streak};
+pub(crate) use self::results::{IndicatorResults, IndicatorStreak, REPETITION_TIME, Sample};
 
 use self::readiness::ReadinessFacts;
 use self::transfers::TransferWait;
@@ -113,7 +113,7 @@ impl NodeState {
         let services = Services::new(&settings);
         let vips = std::mem::take(&mut settings.vips);
         let mut files = Files::default();
-        files.record_own(settings.config);
+        files.record_own_config(settings.config);
         let node = Self {
             timing,
             vip_count: vips.len(),
@@ -153,13 +153,13 @@ impl NodeState {
         let timing = settings.timing();
         if timing != self.timing && !self.is_fenced(now) {
             // Other times need a new guard, which opens the fence for the new duration.
-            self.fence_closes_at = now + timing.fence();
+            self.fence_closes_at = now + timing.fence_open_time();
         }
         if let Some((quorum, voters)) = self.quorum.as_mut().zip(settings.voters.clone()) {
             quorum.reload(voters, timing, now);
         }
-        self.files.record_own(settings.config);
-        self.roster.reload(&settings);
+        self.files.record_own_config(settings.config);
+        self.roster.reload_configured_nodes(&settings);
         self.services.reload(&settings);
         self.readiness.reload(settings.expected_peers, timing);
         self.vip_count = settings.vips.len();
@@ -178,7 +178,7 @@ impl NodeState {
         effects.advertise_now |= self.roster.recipients().len() > recipients;
         for member in self.members.remove_expired(&self.roster, now) {
             for service in &mut self.services.list {
-                service.remove_views(member);
+                service.remove_member_verdicts(member);
             }
             self.roster.mark_changed();
             effects.push(Output::MemberRemoved { member });
@@ -192,7 +192,7 @@ impl NodeState {
 
     /// Updates what depends on time and on other nodes: the weights of backends in slow start, the
     /// backends that only other nodes reach, and whether this node is ready and may vote.
-    pub(crate) fn update(&mut self, now: Time, effects: &mut Effects) {
+    pub(crate) fn update_services_and_readiness(&mut self, now: Time, effects: &mut Effects) {
         let Self {
             members,
             services,
@@ -201,31 +201,31 @@ impl NodeState {
         } = self;
         services.update(now, effects);
         let file = self.settings.config;
-        services.update_losses(Peers { members, file, now }, effects);
-        transfers.update(members, now);
+        services.update_lost_backends(Peers { members, file, now }, effects);
+        transfers.update_pending_members(members, now);
         let facts = ReadinessFacts {
             listening: services.are_listening(),
-            round_complete: services.is_round_complete(),
-            is_receiving: transfers.is_receiving(members, now),
+            sweep_complete: services.is_sweep_complete(),
+            is_receiving: transfers.awaits_connections_of_holder(members, now),
             peers_seen: members.iter().len(),
             peers_ready: if self.readiness.has_just_started(now) {
-                members.count_ready()
+                members.count_eligible_for_any_vip()
             } else {
                 0
             },
-            peers_gone: members.all_gone(now),
-            peers_lost: members.all_lost(now),
-            backends_reached: services.reaches_backend(),
+            peers_gone: members.are_all_unresponsive(now),
+            peers_lost: members.are_all_gone_and_any_vanished(now),
+            backends_reached: services.reaches_any_backend(),
             backends_failed: services.has_failed_backend(),
         };
         let was_ready = self.is_ready();
         let ineligibility = self.readiness.ineligibility();
         if self.readiness.update(&facts, now) {
-            self.services.start_round(effects);
+            self.services.start_sweep(effects);
         }
         effects.revision += u64::from(was_ready != self.is_ready());
         effects.wakes_all_vips |= ineligibility != self.readiness.ineligibility();
-        let can_vote = self.votes_from().is_some_and(|at| now >= at);
+        let can_vote = self.voting_begins_at().is_some_and(|at| now >= at);
         if std::mem::replace(&mut self.can_vote, can_vote) != can_vote {
             effects.publish_node_change();
         }
@@ -239,37 +239,37 @@ impl NodeState {
     }
 
     /// When this node begins to grant votes; `None` with `quorum = "none"`.
-    fn votes_from(&self) -> Option<Time> {
-        self.quorum.as_ref().map(Quorum::grants_from)
+    fn voting_begins_at(&self) -> Option<Time> {
+        self.quorum.as_ref().map(Quorum::voting_begins_at)
     }
 
     /// Whether a majority is needed, and the lists of voters keep this node from holding a VIP.
-    pub(crate) fn is_unlisted(&self, now: Time) -> bool {
+    pub(crate) fn is_excluded_by_voter_lists(&self, now: Time) -> bool {
         self.quorum
             .as_ref()
-            .is_some_and(|quorum| quorum.is_unlisted(&self.members, now))
+            .is_some_and(|quorum| quorum.is_excluded_by_voter_lists(&self.members, now))
     }
 
     /// The first moment after `time` at which all VIPs need a decision without an input. For
     /// example, a member has been silent for too long, the fence closes, a measured result counts
     /// as confirmed, or this node begins to vote or may rebalance again.
-    pub(crate) fn next_change(&self, time: Time) -> Option<Time> {
+    pub(crate) fn next_shared_deadline(&self, time: Time) -> Option<Time> {
         let timeouts = self
             .members
             .iter()
-            .flat_map(|(_, member)| member.timeouts());
+            .flat_map(|(_, member)| member.silence_deadlines());
         timeouts
             .chain([self.fence_closes_at, self.other_version_until])
-            .chain(self.votes_from())
+            .chain(self.voting_begins_at())
             .chain(self.results.deadlines())
-            .chain(self.rebalances_from())
+            .chain(self.earliest_rebalance_time())
             .filter(|at| time < *at)
             .min()
     }
 
     /// When this node may next give a VIP away to balance `placement = "spread"`. After a release
     /// it waits until the members' advertisements show the new numbers of VIPs.
-    pub(crate) fn rebalances_from(&self) -> Option<Time> {
+    pub(crate) fn earliest_rebalance_time(&self) -> Option<Time> {
         Some(self.released_at? + self.timing.interval * 2)
     }
 
@@ -281,12 +281,12 @@ impl NodeState {
         }
     }
 
-    pub(crate) fn has_same_file(&self, member: &Member) -> bool {
+    pub(crate) fn has_same_config(&self, member: &Member) -> bool {
         member.advertisement().config == self.settings.config
     }
 
     /// Whether a member's configuration file is known to be newer than this node's.
-    pub(crate) fn has_older_file_than(&self, member: &Member) -> bool {
+    pub(crate) fn has_older_config_than(&self, member: &Member) -> bool {
         self.files
             .is_older(self.settings.config, member.advertisement().config)
     }
@@ -295,7 +295,7 @@ impl NodeState {
     /// Their backends can't be compared meanwhile.
     pub(crate) fn has_other_drains_than(&self, member: &Member) -> bool {
         let theirs = member.advertisement();
-        self.has_same_file(member) && theirs.extension.drained_backends != self.drained_backends
+        self.has_same_config(member) && theirs.extension.drained_backends != self.drained_backends
     }
 
     /// The settings and the state of each service, in the order of the configuration file.

@@ -75,7 +75,7 @@ pub(crate) struct ReadinessFacts {
     pub(crate) listening: bool,
     /// Every backend has had a health check since the present sweep began. A sweep begins at the
     /// start, and when the node's network has failed or returned.
-    pub(crate) round_complete: bool,
+    pub(crate) sweep_complete: bool,
     /// The kernel-forwarded connections of a holder have not all arrived yet.
     pub(crate) is_receiving: bool,
     /// The number of other nodes of which this node has an advertisement.
@@ -129,13 +129,13 @@ impl Readiness {
     }
 
     /// Records that the peers' gossip state has arrived.
-    pub(crate) fn set_synced(&mut self) {
+    pub(crate) fn record_gossip_synced(&mut self) {
         self.synced = true;
     }
 
     /// Whether the peers' gossip state, such as operator overrides, has arrived since this node's
     /// start, or the wait for it is over.
-    pub(crate) fn is_synced(&self) -> bool {
+    pub(crate) fn is_gossip_synced(&self) -> bool {
         self.synced
     }
 
@@ -177,7 +177,7 @@ impl Readiness {
         }
 
         self.has_started |= self.settled && self.synced && facts.listening && !facts.is_receiving;
-        self.ready = self.has_started && !self.isolated && facts.listening && facts.round_complete;
+        self.ready = self.has_started && !self.isolated && facts.listening && facts.sweep_complete;
         self.isolated && !was_isolated
     }
 
@@ -199,7 +199,7 @@ impl Readiness {
 
     /// Whether this node has just started, or is isolated from all peers and backends. The return
     /// of an isolated node's network counts as a start.
-    pub(crate) fn is_starting(&self, now: Time) -> bool {
+    pub(crate) fn is_starting_or_isolated(&self, now: Time) -> bool {
         self.has_just_started(now) || self.isolated
     }
 
@@ -238,7 +238,7 @@ mod tests {
     /// The facts of a healthy node with one peer.
     const HEALTHY: ReadinessFacts = ReadinessFacts {
         listening: true,
-        round_complete: true,
+        sweep_complete: true,
         is_receiving: false,
         peers_seen: 1,
         peers_ready: 1,
@@ -264,7 +264,7 @@ mod tests {
                 ..HEALTHY
             },
             ReadinessFacts {
-                round_complete: false,
+                sweep_complete: false,
                 ..HEALTHY
             },
             ReadinessFacts {
@@ -331,7 +331,7 @@ mod tests {
             readiness.ineligibility().is_some(),
             "the new peer has the cluster's state"
         );
-        readiness.set_synced();
+        readiness.record_gossip_synced();
         readiness.update(&HEALTHY, at(30));
         assert_eq!(readiness.ineligibility(), None);
     }
@@ -361,7 +361,7 @@ mod tests {
         assert_eq!(readiness.ineligibility(), Some(Cause::Isolated));
         readiness.update(
             &ReadinessFacts {
-                round_complete: false,
+                sweep_complete: false,
                 ..HEALTHY
             },
             at(7000),
@@ -369,7 +369,7 @@ mod tests {
         assert_eq!(
             readiness.ineligibility(),
             Some(Cause::Ineligible),
-            "the new round is not complete"
+            "the new sweep is not complete"
         );
         readiness.update(&HEALTHY, at(8000));
         assert_eq!(readiness.ineligibility(), None);
@@ -445,7 +445,7 @@ mod tests {
         let mut readiness = node(1, timeout);
         readiness.update(&HEALTHY, at(100));
         assert!(readiness.ineligibility().is_some());
-        readiness.set_synced();
+        readiness.record_gossip_synced();
         readiness.update(&HEALTHY, at(200));
         assert_eq!(readiness.ineligibility(), None);
 

@@ -30,7 +30,7 @@ const REPETITION_DISTANCE: Duration = Duration::from_millis(20);
 /// The latest result of an indicator (a check, a service, a gateway and so on) on one node, and the
 /// period in which all its runs there have had that result.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Streak {
+pub(crate) struct IndicatorStreak {
     pub(crate) result: CheckResult,
     /// When the indicator got its present result: the end of the first run that had it.
     pub(crate) since: Time,
@@ -42,11 +42,11 @@ pub(crate) struct Streak {
     pub(crate) is_unsteady: bool,
 }
 
-impl Streak {
+impl IndicatorStreak {
     /// The result of an indicator (a check, a service and so on) that a member advertises. `None`
     /// if it advertises none: the indicator doesn't fail there, and the member hasn't learned that
     /// it fails elsewhere.
-    pub(crate) fn of(member: &Member, id: IndicatorId) -> Option<Self> {
+    pub(crate) fn advertised_by(member: &Member, id: IndicatorId) -> Option<Self> {
         let reports = &member.advertisement().indicators;
         let report = reports[reports.binary_search_by_key(&id, |report| report.id).ok()?];
         let time = |age: u32| member.advertised_at() - Duration::from_micros(age.into());
@@ -68,7 +68,7 @@ impl Streak {
     /// Whether two nodes have provably had their results at the same time: each has confirmed its
     /// result by a run that began after the other one got its result. A difference is then no
     /// shared fault that one node has noticed first. The policy calls this the *proof*.
-    pub(crate) fn overlaps(self, other: Self) -> bool {
+    pub(crate) fn is_concurrent_with(self, other: Self) -> bool {
         self.confirmed_at >= Some(other.since) && other.confirmed_at >= Some(self.since)
     }
 
@@ -98,7 +98,7 @@ impl Sample {
     /// Creates the result of an indicator that is a lasting state, such as a reachable gateway, and
     /// not a check with separate runs. `passes` is `None` if the state is unknown. The result
     /// counts as confirmed when it has lasted for `settling_time`.
-    pub(crate) fn continuous(
+    pub(crate) fn from_continuous_state(
         indicator: Indicator,
         passes: Option<bool>,
         settling_time: Duration,
@@ -113,12 +113,16 @@ impl Sample {
 
     /// Reads the present result of an indicator that is a service or a `[[check]]`. `None` for the
     /// other kinds of indicators, and for an unknown id.
-    fn of_runs(indicator: Indicator, services: &Services) -> Option<Self> {
+    fn from_service_or_check(indicator: Indicator, services: &Services) -> Option<Self> {
         let (result, confirmed_at, settling_time) = match indicator {
             Indicator::Service(id) => {
                 let service = services.get(id)?;
                 let result = service.is_healthy().into();
-                (result, service.confirmed_at(), service.settling_time())
+                (
+                    result,
+                    service.health_confirmed_at(),
+                    service.settling_time(),
+                )
             }
             Indicator::Check(id) => {
                 let confirmed_at = services.checks.get(&id)?.confirmed_at;
@@ -151,11 +155,11 @@ struct Entry {
 }
 
 impl Entry {
-    fn settles_at(&self) -> Time {
+    fn earliest_confirmation_time(&self) -> Time {
         self.since + self.sample.settling_time
     }
 
-    fn has_runs(&self) -> bool {
+    fn is_service_or_check(&self) -> bool {
         matches!(
             self.sample.indicator,
             Indicator::Service(_) | Indicator::Check(_)
@@ -165,10 +169,10 @@ impl Entry {
     /// Whether this node has to advertise the indicator's result on its own account: it fails, or
     /// it is a service or check without a verdict. Other nodes assume that a result that isn't
     /// advertised is no disadvantage.
-    fn is_unusual(&self) -> bool {
+    fn needs_advertising(&self) -> bool {
         match self.sample.result.verdict {
             Verdict::Up => false,
-            Verdict::Unknown => self.has_runs(),
+            Verdict::Unknown => self.is_service_or_check(),
             Verdict::Down => true,
         }
     }
@@ -199,7 +203,7 @@ impl IndicatorResults {
         let before = std::mem::take(&mut self.entries);
         for indicator in indicators {
             let entry = before.get(&indicator.id()).cloned().unwrap_or(Entry {
-                sample: Sample::continuous(indicator, None, Duration::ZERO),
+                sample: Sample::from_continuous_state(indicator, None, Duration::ZERO),
                 since: now,
                 requested_at: Time::ZERO,
                 repeats_at: None,
@@ -232,7 +236,8 @@ impl IndicatorResults {
         now: Time,
         effects: &mut Effects,
     ) {
-        let sample = |entry: &Entry| Sample::of_runs(entry.sample.indicator, services);
+        let sample =
+            |entry: &Entry| Sample::from_service_or_check(entry.sample.indicator, services);
         let samples: Vec<Sample> = if has_news {
             self.entries.values().filter_map(sample).collect()
         } else {
@@ -242,13 +247,15 @@ impl IndicatorResults {
             self.record(sample, now);
         }
         if std::mem::take(&mut self.has_changed) || has_news {
-            self.select_advertised(members, now);
+            self.select_indicators_to_advertise(members, now);
         }
-        self.update_steadiness(services, now);
-        self.request_runs(services, members, now, effects);
-        self.repeat_runs(services, members, now, effects);
+        self.update_unsteady_services(services, now);
+        self.rerun_checks_that_differ(services, members, now, effects);
+        self.repeat_checks_of_differing_services(services, members, now, effects);
         let is_answered = |entry: &Entry| entry.sample.confirmed_at >= Some(entry.requested_at);
-        let reports = self.reports(now).map(|report| report.without_ages());
+        let reports = self
+            .reports_to_advertise(now)
+            .map(|report| report.without_ages());
         let summary = reports.zip(self.advertised_entries().map(is_answered));
         let summary: Vec<_> = summary.collect();
         if summary != self.summary {
@@ -257,19 +264,20 @@ impl IndicatorResults {
         }
     }
 
-    fn select_advertised(&mut self, members: &Members, now: Time) {
+    fn select_indicators_to_advertise(&mut self, members: &Members, now: Time) {
         let running = members.alive_or_suspect(now);
         let reports = running.flat_map(|(_, member)| &member.advertisement().indicators);
         let failures = reports.filter(|report| report.verdict == Verdict::Down);
         let failing: BTreeSet<IndicatorId> = failures.map(|report| report.id).collect();
         let entries = self.entries.iter();
-        let selected = entries.filter(|(id, entry)| entry.is_unusual() || failing.contains(id));
+        let selected =
+            entries.filter(|(id, entry)| entry.needs_advertising() || failing.contains(id));
         self.advertised = selected.map(|(id, _)| *id).take(MAX_REPORTS).collect();
     }
 
     /// Orders one extra run of each check or service on which another node has got a different
     /// result since this node's latest run. That run shows whether the fault is shared.
-    fn request_runs(
+    fn rerun_checks_that_differ(
         &mut self,
         services: &Services,
         members: &Members,
@@ -277,42 +285,50 @@ impl IndicatorResults {
         effects: &mut Effects,
     ) {
         for id in &self.advertised {
-            let Some(entry) = self.entries.get_mut(id).filter(|entry| entry.has_runs()) else {
+            let Some(entry) = self
+                .entries
+                .get_mut(id)
+                .filter(|entry| entry.is_service_or_check())
+            else {
                 continue;
             };
             let own = entry.sample;
             let last_run = own.confirmed_at.unwrap_or_default().max(entry.requested_at);
-            let needs_run = |theirs: Streak| {
+            let needs_run = |theirs: IndicatorStreak| {
                 let verdicts = [theirs.result.verdict, own.result.verdict];
                 let differs = theirs.result != own.result && !verdicts.contains(&Verdict::Unknown);
                 differs && last_run < theirs.since.min(now)
             };
             let mut others = members.responsive(now);
-            if others.any(|(_, member)| Streak::of(member, *id).is_some_and(needs_run)) {
+            if others.any(|(_, member)| {
+                IndicatorStreak::advertised_by(member, *id).is_some_and(needs_run)
+            }) {
                 entry.requested_at = now;
                 match own.indicator {
                     Indicator::Check(check) => effects.push(Output::RunCheck { check }),
-                    Indicator::Service(service) => services.repeat_checks(service, effects),
+                    Indicator::Service(service) => {
+                        services.recheck_for_comparison(service, effects)
+                    }
                     _ => {}
                 }
             }
         }
     }
 
-    fn update_steadiness(&mut self, services: &Services, now: Time) {
+    fn update_unsteady_services(&mut self, services: &Services, now: Time) {
         for id in &self.advertised {
             if let Some(entry) = self.entries.get_mut(id)
                 && let Indicator::Service(service) = entry.sample.indicator
                 && let Some(service) = services.get(service)
             {
-                entry.is_unsteady = !service.is_steady(now);
+                entry.is_unsteady = !service.has_steady_checks(now);
             }
         }
     }
 
     /// Repeats the health checks of a service for [`REPETITION_TIME`] after it has begun to fail on
     /// one node while it passes on another. That filters out backends that fail at random.
-    fn repeat_runs(
+    fn repeat_checks_of_differing_services(
         &mut self,
         services: &Services,
         members: &Members,
@@ -330,8 +346,9 @@ impl IndicatorResults {
             entry.repeats_at = None;
             let last_run = own.confirmed_at.unwrap_or_default().max(entry.requested_at);
             let others = members.responsive(now);
-            let mut streaks = others.filter_map(|(_, member)| Streak::of(member, id));
-            let needs_repetition = |theirs: Streak| {
+            let mut streaks =
+                others.filter_map(|(_, member)| IndicatorStreak::advertised_by(member, id));
+            let needs_repetition = |theirs: IndicatorStreak| {
                 let differs = own.fails() && theirs.passes() || own.passes() && theirs.fails();
                 differs
                     && !own.is_unsteady
@@ -343,7 +360,7 @@ impl IndicatorResults {
             }
             if now >= entry.requested_at + REPETITION_DISTANCE {
                 entry.requested_at = now;
-                services.check_now(|id| id == service, effects);
+                services.check_backends_now(|id| id == service, effects);
             }
             entry.repeats_at = Some(entry.requested_at + REPETITION_DISTANCE);
         }
@@ -363,18 +380,18 @@ impl IndicatorResults {
     /// The ids of the indicators (checks, services and so on) whose results this node advertises:
     /// those that fail on some node, or have no verdict here yet. Only these can make this node
     /// better or worse than another.
-    pub(crate) fn advertised(&self) -> &[IndicatorId] {
+    pub(crate) fn advertised_indicators(&self) -> &[IndicatorId] {
         &self.advertised
     }
 
     /// This node's result of an indicator (a check, a service and so on), and since when it has had
     /// it. The result is unknown for an indicator that no VIP has.
-    pub(crate) fn get(&self, id: IndicatorId, now: Time) -> Streak {
+    pub(crate) fn get(&self, id: IndicatorId, now: Time) -> IndicatorStreak {
         let Some(entry) = self.entries.get(&id) else {
-            return Streak::default();
+            return IndicatorStreak::default();
         };
-        let latest_possible = (now >= entry.settles_at()).then_some(now);
-        Streak {
+        let latest_possible = (now >= entry.earliest_confirmation_time()).then_some(now);
+        IndicatorStreak {
             result: entry.sample.result,
             since: entry.since,
             confirmed_at: entry.sample.confirmed_at.min(latest_possible),
@@ -384,7 +401,7 @@ impl IndicatorResults {
 
     /// The results of indicators (checks, services and so on) for this node's advertisement, each
     /// with its age in microseconds.
-    pub(crate) fn reports(&self, now: Time) -> impl Iterator<Item = IndicatorReport> {
+    pub(crate) fn reports_to_advertise(&self, now: Time) -> impl Iterator<Item = IndicatorReport> {
         let age = move |at| u32::try_from(now.since(at).as_micros()).unwrap_or(u32::MAX);
         self.advertised.iter().map(move |id| {
             let streak = self.get(*id, now);
@@ -411,7 +428,7 @@ impl IndicatorResults {
     pub(super) fn deadlines(&self) -> impl Iterator<Item = Time> {
         let repetitions = self.advertised_entries().filter_map(|one| one.repeats_at);
         self.advertised_entries()
-            .map(Entry::settles_at)
+            .map(Entry::earliest_confirmation_time)
             .chain(repetitions)
     }
 }

@@ -41,7 +41,7 @@ pub(crate) struct TransferWait {
 }
 
 impl TransferWait {
-    pub(crate) fn record(&mut self, transfers: Option<Transfers>, now: Time) {
+    pub(crate) fn record_sync_state(&mut self, transfers: Option<Transfers>, now: Time) {
         let progress =
             |transfers: &Option<Transfers>| transfers.as_ref().map(|transfers| transfers.progress);
         if progress(&transfers) != progress(&self.transfers) {
@@ -50,7 +50,7 @@ impl TransferWait {
         self.transfers = transfers;
     }
 
-    pub(crate) fn update(&mut self, members: &Members, now: Time) {
+    pub(crate) fn update_pending_members(&mut self, members: &Members, now: Time) {
         let Some(Transfers {
             received,
             confirmed,
@@ -77,19 +77,19 @@ impl TransferWait {
 
     /// Whether this node still waits for the bulk sync of the kernel-forwarded connections of a
     /// node that holds a VIP.
-    pub(crate) fn is_receiving(&self, members: &Members, now: Time) -> bool {
+    pub(crate) fn awaits_connections_of_holder(&self, members: &Members, now: Time) -> bool {
         let Some(transfers) = &self.transfers else {
             return false;
         };
         members.alive_or_suspect(now).any(|(_, member)| {
-            let is_holder = member.advertisement().has_vip_in(VipState::Active);
+            let is_holder = member.advertisement().has_vip_in_state(VipState::Active);
             is_holder && self.is_waiting_for(member, &transfers.received)
         })
     }
 
     /// Whether a member still has to confirm that it has received this node's forwarded
     /// connections.
-    pub(crate) fn is_sending_to(&self, member: &Member) -> bool {
+    pub(crate) fn awaits_confirmation_from(&self, member: &Member) -> bool {
         self.transfers
             .as_ref()
             .is_some_and(|transfers| self.is_waiting_for(member, &transfers.confirmed))

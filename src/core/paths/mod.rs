@@ -43,7 +43,7 @@ pub struct Path {
 impl Path {
     /// The member whose firewall and proxy the path check tests. `None` if the check goes to a
     /// backend, or if a router chooses the node.
-    pub(crate) fn member(&self) -> Option<MemberId> {
+    pub(crate) fn checked_member(&self) -> Option<MemberId> {
         match self.way {
             Way::Vip {
                 holder: Holder { member, .. },
@@ -58,18 +58,18 @@ impl Path {
     /// Whether the path check goes to a node's own address, and not to a VIP or a backend. Its
     /// failure then counts only if another node has the port open, because a firewall may admit
     /// that port only for clients or only at the VIP.
-    fn needs_comparison(&self) -> bool {
+    fn is_to_node_address(&self) -> bool {
         matches!(self.way, Way::Node { .. })
     }
 
     /// The id under which the nodes advertise results about the port that this path check tests.
-    pub(crate) fn port(&self) -> PortId {
+    pub(crate) fn port_id(&self) -> PortId {
         match self.way {
             Way::Node {
                 is_only_at_vip: true,
                 ..
-            } => own_port(None, self.address),
-            Way::Node { .. } => own_port(self.service, self.address),
+            } => port_id_at_node(None, self.address),
+            Way::Node { .. } => port_id_at_node(self.service, self.address),
             _ => PortId::new(self.service.unwrap_or_default(), self.address),
         }
     }
@@ -77,7 +77,7 @@ impl Path {
 
 /// The id of a port at the nodes' own addresses. It has only the IP version of `address`, so that
 /// the port can be compared between nodes. `service` is `None` if no service listens there.
-pub fn own_port(service: Option<ServiceId>, address: SocketAddr) -> PortId {
+pub fn port_id_at_node(service: Option<ServiceId>, address: SocketAddr) -> PortId {
     PortId::new(service.unwrap_or_default(), wildcard(address))
 }
 
@@ -101,7 +101,7 @@ pub enum Way {
     /// port.
     Node {
         member: MemberId,
-        round: u64,
+        restart_count: u64,
         is_only_at_vip: bool,
     },
     /// The path check goes through a VIP to `member`, the node to which this one passes on the
@@ -185,7 +185,7 @@ pub enum Outcome {
 impl Outcome {
     /// Whether clients may be served on the checked path, given this result. That includes `Lossy`,
     /// because a backend that has just died causes the same loss.
-    fn is_working(self) -> bool {
+    fn may_serve_clients(self) -> bool {
         matches!(
             self,
             Self::Works | Self::Lossy | Self::Blocked { .. } | Self::Full
@@ -233,13 +233,16 @@ impl PathCheckSettings {
     /// The addresses that path checks of this service connect to at a node's own address `ip`. The
     /// ports of a kernel-forwarded service are included, because the kernel forwards path checks
     /// there, too.
-    pub(crate) fn at_node(&self, ip: IpAddr) -> impl Iterator<Item = SocketAddr> {
+    pub(crate) fn addresses_to_check_at_node(
+        &self,
+        ip: IpAddr,
+    ) -> impl Iterator<Item = SocketAddr> {
         let forwarded = self
             .listen
             .iter()
             .filter(move |at| self.is_forwarded && at.is_ipv4() == ip.is_ipv4());
         let forwarded = forwarded.map(move |at| SocketAddr::new(ip, at.port()));
-        addresses_at(ip, &self.listeners)
+        listening_addresses_at(ip, &self.listeners)
             .chain(forwarded)
             .take(PORTS_PER_SERVICE)
     }
@@ -252,20 +255,23 @@ impl PathCheckSettings {
     /// The addresses that path checks of this service connect to at a VIP with the addresses `vip`.
     /// They are the service's first ports at the first IPv4 and the first IPv6 address at which it
     /// accepts clients.
-    pub fn frontends(&self, vip: &[IpAddr]) -> impl Iterator<Item = SocketAddr> {
+    pub fn addresses_to_check_at_vip(&self, vip: &[IpAddr]) -> impl Iterator<Item = SocketAddr> {
         [true, false].into_iter().flat_map(move |is_ipv4| {
             let mut ips = vip.iter().filter(|ip| ip.is_ipv4() == is_ipv4);
-            let first = ips.find(|ip| addresses_at(**ip, &self.listen).next().is_some());
+            let first = ips.find(|ip| listening_addresses_at(**ip, &self.listen).next().is_some());
             first
                 .into_iter()
-                .flat_map(|ip| addresses_at(*ip, &self.listen).take(PORTS_PER_SERVICE))
+                .flat_map(|ip| listening_addresses_at(*ip, &self.listen).take(PORTS_PER_SERVICE))
         })
     }
 }
 
 /// The socket addresses at `ip` that `listeners` accept clients on: one for each listener that is
 /// bound to `ip`, or to the wildcard address of its IP version.
-pub fn addresses_at(ip: IpAddr, listeners: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
+pub fn listening_addresses_at(
+    ip: IpAddr,
+    listeners: &[SocketAddr],
+) -> impl Iterator<Item = SocketAddr> {
     let has_ip = move |at: &&SocketAddr| {
         let exact = SocketAddr::new(ip, at.port());
         [exact.ip(), wildcard(exact).ip()].contains(&at.ip())

@@ -61,7 +61,7 @@ struct Entry {
 impl Entry {
     /// Stores the result of a path check, corrected by what the checked node reports about the
     /// port. For example, a failure at a full accept queue is stored as `Outcome::Full`.
-    fn record(&mut self, outcome: Outcome) {
+    fn record_outcome(&mut self, outcome: Outcome) {
         let is_own_address = matches!(self.check.path.way, Way::Node { .. });
         // A port that was closed before stays so. Otherwise a client who fills it would make this
         // node look better than the others.
@@ -85,7 +85,7 @@ impl Entry {
         matches!(self.outcome, Some(Outcome::Fails(_)))
     }
 
-    fn counted_outcome(&self) -> Option<Outcome> {
+    fn effective_outcome(&self) -> Option<Outcome> {
         match (self.outcome, self.blocked) {
             (Some(Outcome::Fails(_)), Some(blocked)) => Some(blocked),
             (outcome, _) => outcome,
@@ -125,16 +125,16 @@ impl Paths {
     pub fn outcomes(&self) -> impl Iterator<Item = (&Path, Outcome)> {
         self.entries
             .iter()
-            .filter_map(|(path, entry)| Some((path, entry.counted_outcome()?)))
+            .filter_map(|(path, entry)| Some((path, entry.effective_outcome()?)))
     }
 
     /// The paths whose checks are [blocked](Outcome::Blocked), and which a rule in a firewall would
     /// repair. The flag is true if real clients are served on the port. Checks of kernel-forwarded
     /// services are left out, because a forward chain may rightly admit only the clients of a VIP.
     /// So are those of ports that listen only at a VIP.
-    pub fn blocked(&self) -> impl Iterator<Item = (&Path, bool)> {
+    pub fn checks_blocked_by_firewall(&self) -> impl Iterator<Item = (&Path, bool)> {
         self.entries.iter().filter_map(|(path, entry)| {
-            let Outcome::Blocked { are_clients_seen } = entry.counted_outcome()? else {
+            let Outcome::Blocked { are_clients_seen } = entry.effective_outcome()? else {
                 return None;
             };
             let has_listener = entry.check.backends.is_empty()
@@ -149,18 +149,18 @@ impl Paths {
         })
     }
 
-    pub(crate) fn record(&mut self, number: u64, outcome: Outcome) {
+    pub(crate) fn record_outcome(&mut self, number: u64, outcome: Outcome) {
         if let Some(entry) = self
             .entries
             .values_mut()
             .find(|entry| entry.number == number)
         {
-            entry.record(outcome);
+            entry.record_outcome(outcome);
         }
     }
 
     /// Whether the path checks (test connections) of other nodes fail at this port of this node.
-    pub fn is_failing(&self, port: PortId) -> bool {
+    pub fn is_own_port_failing(&self, port: PortId) -> bool {
         self.failing_ports.contains(&port)
             || self
                 .abilities
@@ -176,7 +176,7 @@ impl Paths {
     }
 
     /// When this node was last seen to serve a client at one of these addresses.
-    pub(crate) fn last_served(&self, addresses: &[IpAddr]) -> Option<Time> {
+    pub(crate) fn last_client_served_at(&self, addresses: &[IpAddr]) -> Option<Time> {
         addresses
             .iter()
             .filter_map(|ip| self.served_at.get(ip))
@@ -201,7 +201,7 @@ impl Paths {
     /// Whether the driver has to report the ports at which clients arrive. That is so while
     /// another node's path check of this node fails, and no real client has shown yet that the port
     /// works.
-    pub fn watches_clients(&self) -> bool {
+    pub fn needs_served_ports_report(&self) -> bool {
         !self.failing_ports.is_subset(&self.abilities.served_ports)
     }
 
@@ -261,7 +261,7 @@ impl Paths {
                         blocked: None,
                     };
                     if let Some(outcome) = outcome {
-                        entry.record(outcome);
+                        entry.record_outcome(outcome);
                     }
                     entry
                 }
@@ -278,16 +278,21 @@ impl Paths {
 
     /// Derives what this node advertises from its own path checks and from those of the other
     /// nodes. Returns whether that has changed.
-    pub(crate) fn evaluate(&mut self, own: OwnRole, members: &Members, now: Time) -> bool {
+    pub(crate) fn update_advertised_results(
+        &mut self,
+        own: OwnRole,
+        members: &Members,
+        now: Time,
+    ) -> bool {
         let before = (self.abilities.clone(), self.findings.clone());
         self.update_abilities(own, members, now);
         for (path, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.fails()) {
-            let port = path.port();
+            let port = path.port_id();
             let others = members
                 .responsive(now)
                 .map(|(id, member)| (id, &member.advertisement().abilities));
             let mut nodes = others.chain([(own.me, &self.abilities)]);
-            let are_clients_seen = !path.needs_comparison();
+            let are_clients_seen = !path.is_to_node_address();
             let is_blocked = if are_clients_seen {
                 // The clients of any node show that only the check is blocked. Otherwise a node
                 // that happens to get none would lose its share, and so never get one.
@@ -299,12 +304,12 @@ impl Paths {
                         .closed_ports
                         .as_ref()
                         .is_some_and(|closed| !closed.contains(&port));
-                    Some(id) != path.member() && !node.awaits_check && is_open
+                    Some(id) != path.checked_member() && !node.awaits_check && is_open
                 })
             };
             entry.blocked = is_blocked.then_some(Outcome::Blocked { are_clients_seen });
         }
-        self.findings = self.find();
+        self.findings = self.collect_findings();
         (&self.abilities, &self.findings) != (&before.0, &before.1)
     }
 
@@ -359,27 +364,27 @@ impl Paths {
 
     /// The checks whose results say something about other nodes. There are none while this node's
     /// conntrack table is full, because its own kernel drops the checks then.
-    fn valid_entries(&self) -> impl Iterator<Item = (&Path, &Entry)> {
+    fn conclusive_checks(&self) -> impl Iterator<Item = (&Path, &Entry)> {
         if self.host.is_table_full {
             return btree_map::Iter::default();
         }
         self.entries.iter()
     }
 
-    fn find(&self) -> Findings {
+    fn collect_findings(&self) -> Findings {
         let fails_through_router = self
             .entries
             .iter()
             .any(|(path, entry)| matches!(path.way, Way::Router { .. }) && entry.fails());
         let (mut by_member, mut failed_checks) =
             (BTreeMap::<_, (Vec<_>, BTreeSet<_>)>::new(), Vec::new());
-        for (path, entry) in self.valid_entries() {
-            let Some(member) = path.member() else {
+        for (path, entry) in self.conclusive_checks() {
+            let Some(member) = path.checked_member() else {
                 continue;
             };
-            let is_own_address = path.needs_comparison();
+            let is_own_address = path.is_to_node_address();
             if entry.fails() && !is_own_address {
-                failed_checks.push((member, path.port()));
+                failed_checks.push((member, path.port_id()));
             }
             // A routed VIP's ring uses a tunnel, which new clients don't need. So a failed check
             // through it counts only while the check through the router fails, too. It then shows
@@ -390,7 +395,7 @@ impl Paths {
                 let (outcomes, closed) = by_member.entry(member).or_default();
                 outcomes.push((path.address.ip(), entry.outcome));
                 if entry.fails() && (is_own_address || entry.blocked.is_none()) {
-                    closed.insert(path.port());
+                    closed.insert(path.port_id());
                 }
             }
         }
@@ -398,7 +403,7 @@ impl Paths {
         let closed_ports = by_member
             .into_iter()
             .filter_map(|(member, (outcomes, closed))| {
-                let is_complete = verdict(&outcomes)? != Verdict::Unknown
+                let is_complete = combine_outcomes(&outcomes)? != Verdict::Unknown
                     && outcomes.iter().all(|(_, outcome)| outcome.is_some());
                 let closed = closed.into_iter().take(MOST_FINDINGS).collect();
                 Some((member, is_complete.then_some(closed)))
@@ -411,10 +416,10 @@ impl Paths {
 
     /// The combined result of this node's path checks through each VIP to its holder. The VIPs of a
     /// group share one result, under the id of the group's first VIP (its leader).
-    pub(crate) fn results_of_holds(&self, own: OwnRole) -> BTreeMap<VipId, HoldResult> {
+    pub(crate) fn results_by_vip(&self, own: OwnRole) -> BTreeMap<VipId, HoldResult> {
         let mut incomplete = BTreeSet::new();
         let mut holds = BTreeMap::<_, (_, Vec<_>)>::new();
-        for (path, entry) in self.valid_entries() {
+        for (path, entry) in self.conclusive_checks() {
             let Way::Vip { leader, holder, .. } = path.way else {
                 continue;
             };
@@ -426,12 +431,14 @@ impl Paths {
             };
             let (result, outcomes) = holds.entry(leader).or_insert((empty, Vec::new()));
             result.has_open_port |= entry.outcome == Some(Outcome::Works);
-            result.may_serve |= entry.counted_outcome().is_some_and(Outcome::is_working);
+            result.may_serve |= entry
+                .effective_outcome()
+                .is_some_and(Outcome::may_serve_clients);
             if entry.outcome.is_none() {
                 incomplete.insert(leader);
             }
             let outcome = entry
-                .counted_outcome()
+                .effective_outcome()
                 .filter(|outcome| *outcome != Outcome::Full);
             outcomes.push((path.address.ip(), outcome));
             // A node that still has the VIP itself can't check services that the kernel forwards.
@@ -448,7 +455,7 @@ impl Paths {
                 let verdict = if incomplete.contains(&vip) {
                     Verdict::Unknown
                 } else {
-                    verdict(&outcomes)?
+                    combine_outcomes(&outcomes)?
                 };
                 Some((vip, HoldResult { verdict, ..result }))
             })
@@ -458,7 +465,7 @@ impl Paths {
 
 /// Combines the results of several path checks: `Down` if one fails, else `Unknown` while one is
 /// missing, else `Up`. `None` if no result says anything about the path.
-fn verdict(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
+fn combine_outcomes(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
     let with = |wanted| {
         outcomes
             .iter()
@@ -467,7 +474,7 @@ fn verdict(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
     };
     let working = outcomes
         .iter()
-        .filter(|(_, outcome)| outcome.is_some_and(Outcome::is_working));
+        .filter(|(_, outcome)| outcome.is_some_and(Outcome::may_serve_clients));
     let working: BTreeSet<IpAddr> = working.map(|(ip, _)| *ip).collect();
     // A former holder can't check a VIP while it still has the address. If the address is removed
     // just as the checks begin, the first ones are `Impossible` and the later ones work. The
@@ -510,7 +517,7 @@ mod tests {
             ),
             ([(one, Some(Impossible)), (one, Some(Impossible))], None),
         ] {
-            assert_eq!(verdict(&outcomes), expected, "{outcomes:?}");
+            assert_eq!(combine_outcomes(&outcomes), expected, "{outcomes:?}");
         }
     }
 }

@@ -72,14 +72,17 @@ impl BackOff {
 
     /// Records that this failing holder hands the VIP to `member`, although that member's ports
     /// failed the path checks during its last hold. The next such try is delayed.
-    pub(super) fn record_try(&mut self, member: MemberId) {
+    pub(super) fn record_try_of_marked_member(&mut self, member: MemberId) {
         let losses = self.losses.entry(member).or_default();
         losses.tries = losses.tries.saturating_add(1);
     }
 
     /// Resets the count of tries for each member that `has_no_mark` selects. These are the members
     /// whose failed path checks from an earlier hold no longer count.
-    pub(super) fn end_tries(&mut self, has_no_mark: impl Fn(MemberId) -> bool) {
+    pub(super) fn reset_tries_of_unmarked_members(
+        &mut self,
+        has_no_mark: impl Fn(MemberId) -> bool,
+    ) {
         for (id, losses) in &mut self.losses {
             if has_no_mark(*id) {
                 losses.tries = 0;
@@ -90,16 +93,18 @@ impl BackOff {
     /// The earliest time at which this failing holder may hand the VIP to `member`, whose ports
     /// failed the path checks during its last hold. The first try happens at once. The second waits
     /// for 30 s after the member has lost the VIP, and each further one twice as long.
-    pub(super) fn next_try(&self, member: MemberId) -> Time {
+    pub(super) fn next_try_at(&self, member: MemberId) -> Time {
         match self.losses.get(&member) {
-            Some(losses) if losses.tries > 0 => losses.latest + doubled(FIRST_DELAY, losses.tries),
+            Some(losses) if losses.tries > 0 => {
+                losses.latest + exponential_delay(FIRST_DELAY, losses.tries)
+            }
             _ => Time::ZERO,
         }
     }
 
     /// Removes the counts of lost VIPs that haven't changed for 20 minutes, and those of the
     /// members for which `keep` is false.
-    pub(super) fn retain(&mut self, keep: impl Fn(MemberId) -> bool, now: Time) {
+    pub(super) fn prune_counts(&mut self, keep: impl Fn(MemberId) -> bool, now: Time) {
         self.losses
             .retain(|id, losses| now < losses.latest + RESET_AFTER && keep(*id));
     }
@@ -111,10 +116,10 @@ impl BackOff {
     }
 
     /// How long a member has to be better than the holder before it gets the VIP back.
-    pub(super) fn delay(&self, member: MemberId) -> Duration {
+    pub(super) fn failback_delay(&self, member: MemberId) -> Duration {
         let losses = self.losses.get(&member).copied().unwrap_or_default();
-        let after_losses = doubled(FIRST_DELAY, losses.count.saturating_sub(FREE_LOSSES));
-        after_losses.max(doubled(FIRST_RETRY, losses.offers))
+        let after_losses = exponential_delay(FIRST_DELAY, losses.count.saturating_sub(FREE_LOSSES));
+        after_losses.max(exponential_delay(FIRST_RETRY, losses.offers))
     }
 
     /// The earliest time at which a holder whose ports don't answer may try `member` as the next
@@ -124,7 +129,7 @@ impl BackOff {
     /// `time_for_others` and then for its back-off, 30 s at least. `time_for_others` is how long
     /// the speculative moves to all other nodes take. The back-off follows that time, so that a
     /// program which needs more than the grace period can start on the last node.
-    pub(super) fn next_speculative_move(
+    pub(super) fn speculative_move_due_at(
         &self,
         member: MemberId,
         is_marked: bool,
@@ -134,16 +139,16 @@ impl BackOff {
             return Time::ZERO;
         };
         if is_marked {
-            losses.latest + time_for_others + self.delay(member).max(FIRST_DELAY)
+            losses.latest + time_for_others + self.failback_delay(member).max(FIRST_DELAY)
         } else {
-            losses.latest + doubled(FIRST_RETRY, losses.offers)
+            losses.latest + exponential_delay(FIRST_RETRY, losses.offers)
         }
     }
 }
 
 /// An exponential delay: zero at step 0, `first` at step 1, and twice as long at each further step,
 /// up to 10 minutes.
-fn doubled(first: Duration, step: u32) -> Duration {
+fn exponential_delay(first: Duration, step: u32) -> Duration {
     let factor = (1 << step.min(16)) / 2;
     (first * factor).min(LONGEST_DELAY)
 }
@@ -158,7 +163,7 @@ mod tests {
     fn lose(back_off: &mut BackOff, is_ordered: bool) -> u64 {
         back_off.record_holder(FLAPPING, false, Time::ZERO);
         back_off.record_holder(STEADY, is_ordered, Time::ZERO);
-        back_off.delay(FLAPPING).as_secs()
+        back_off.failback_delay(FLAPPING).as_secs()
     }
 
     #[test]
@@ -167,8 +172,8 @@ mod tests {
         let delays = [false; 10].map(|is_ordered| lose(&mut back_off, is_ordered));
         assert_eq!(delays, [0, 0, 0, 30, 60, 120, 240, 480, 600, 600]);
         for (seconds, delay) in [(1199, 600), (1200, 0)] {
-            back_off.retain(|_| true, Time::ZERO + Duration::from_secs(seconds));
-            assert_eq!(back_off.delay(FLAPPING).as_secs(), delay);
+            back_off.prune_counts(|_| true, Time::ZERO + Duration::from_secs(seconds));
+            assert_eq!(back_off.failback_delay(FLAPPING).as_secs(), delay);
         }
     }
 
@@ -184,7 +189,7 @@ mod tests {
         let mut back_off = BackOff::default();
         for seconds in [1, 2, 4] {
             back_off.record_hand_over(FLAPPING, Time::ZERO);
-            assert_eq!(back_off.delay(FLAPPING).as_secs(), seconds);
+            assert_eq!(back_off.failback_delay(FLAPPING).as_secs(), seconds);
         }
         assert_eq!(lose(&mut back_off, false), 0);
     }

@@ -15,7 +15,7 @@ use super::neighbours::Neighbours;
 use super::path::PathPolicy;
 use super::ports::RESTART_TIME;
 use super::priority::{
-    Candidacy, Contribution, base_of_destination, contribution, effective_priority,
+    Candidacy, Contribution, base_priority_after_move, current_contribution, effective_priority,
 };
 use super::standings::{Lead, Standing};
 use crate::election::{self, Own, Rank};
@@ -227,17 +227,22 @@ impl Candidate {
     /// Returns this node's present results for the VIP's gateway, default routes, ports and
     /// listeners. Unlike health checks, these are measured continuously. `term` is the number of
     /// this node's hold of the VIP; `None` on a backup.
-    pub(crate) fn measure(&mut self, term: Option<u32>, context: &Context<'_>) -> Vec<Sample> {
+    pub(crate) fn measure_indicators(
+        &mut self,
+        term: Option<u32>,
+        context: &Context<'_>,
+    ) -> Vec<Sample> {
         let vip = &self.settings;
-        let mut samples = if self.follows_leader() {
+        let mut samples = if self.follows_group_leader() {
             // The leader measures the ports of the whole group.
             self.path = PathPolicy::default();
             Vec::new()
         } else {
-            self.path.measure(vip, &self.indicators, term, context)
+            self.path
+                .measure_ports(vip, &self.indicators, term, context)
         };
         let gateway = Indicator::Gateway(vip.id);
-        samples.push(Sample::continuous(
+        samples.push(Sample::from_continuous_state(
             gateway,
             self.reaches_gateway,
             SETTLING_TIME,
@@ -245,7 +250,11 @@ impl Candidate {
         for ip in &vip.addresses {
             let is_missing = context.node.paths.host.without_default_route.contains(ip);
             let route = Indicator::DefaultRoute(*ip);
-            samples.push(Sample::continuous(route, Some(!is_missing), SETTLING_TIME));
+            samples.push(Sample::from_continuous_state(
+                route,
+                Some(!is_missing),
+                SETTLING_TIME,
+            ));
         }
         samples
     }
@@ -258,7 +267,8 @@ impl Candidate {
         is_holding: bool,
         context: &Context<'_>,
     ) -> Option<Output> {
-        let other_holder = election::holder(context.members, self.settings.id, context.now);
+        let other_holder =
+            election::best_living_holder(context.members, self.settings.id, context.now);
         let holder = match state {
             VipState::Active => Some(context.me),
             VipState::Initialize | VipState::Backup => other_holder.map(|other| other.id),
@@ -276,11 +286,11 @@ impl Candidate {
         }
         self.update_back_off(holder, context);
         let order = self.neighbours.update(&self.settings, context);
-        self.update_disadvantage(context);
+        self.update_own_failures(context);
         self.update_fitness(state, other_holder, context);
         self.update_candidacy(is_holding, context);
         self.update_eligibility(is_holding, context);
-        self.update_standings(is_holding, context);
+        self.compare_candidates_with_holder(is_holding, context);
         order
     }
 
@@ -290,38 +300,38 @@ impl Candidate {
     fn update_back_off(&mut self, holder: Option<MemberId>, context: &Context<'_>) {
         let Context { now, members, .. } = *context;
         if let Some(holder) = holder {
-            let is_ordered = self.is_ordered_to(holder, now);
+            let is_ordered = self.is_move_ordered_to(holder, now);
             self.back_off.record_holder(holder, is_ordered, now);
         }
         // The count ends with a clean stop or a drain: an operator at work isn't a fault.
         let is_in_service = |id| {
-            let vip = members.advertised(id, self.settings.id);
+            let vip = members.advertised_vip_entry(id, self.settings.id);
             let cause = vip.and_then(|vip| vip.ineligibility);
             !matches!(cause, Some(Cause::Drain | Cause::Shutdown))
         };
-        self.back_off.retain(is_in_service, now);
+        self.back_off.prune_counts(is_in_service, now);
         // A holder has no mark during its try, so only the advertisement of a backup counts.
-        self.back_off.end_tries(|id| {
-            let vip = members.advertised(id, self.settings.id);
+        self.back_off.reset_tries_of_unmarked_members(|id| {
+            let vip = members.advertised_vip_entry(id, self.settings.id);
             vip.is_some_and(|vip| vip.state == VipState::Backup && !vip.is_marked)
         });
     }
 
     /// The faults and failed tracked checks of this VIP in which this node and `member` differ.
-    pub(super) fn compare(&self, member: &Member, context: &Context<'_>) -> Comparison {
+    pub(super) fn compare_with(&self, member: &Member, context: &Context<'_>) -> Comparison {
         Comparison::new(&self.settings, &self.indicators, member, context)
     }
 
     /// Compares this node with each other eligible node, and stores in `disadvantage` the failures
     /// that this node has and one of them doesn't.
-    fn update_disadvantage(&mut self, context: &Context<'_>) {
+    fn update_own_failures(&mut self, context: &Context<'_>) {
         let mut found = Disadvantage::default();
         for other in context.members.eligible(self.settings.id, context.now) {
-            let comparison = self.compare(other.member, context);
+            let comparison = self.compare_with(other.member, context);
             if comparison.has_more_faults() {
                 found.has_more_faults = true;
             }
-            if context.node.has_same_file(other.member)
+            if context.node.has_same_config(other.member)
                 && comparison.own.faults > comparison.theirs.faults
             {
                 found.may_have_more_faults = true;
@@ -348,7 +358,7 @@ impl Candidate {
         let mut with_holder = Comparison::default();
         let mut not_ready = None;
         if let Some(holder) = other_holder {
-            with_holder = self.compare(holder.member, context);
+            with_holder = self.compare_with(holder.member, context);
             not_ready = self.not_ready_reason(holder, context);
         }
         self.path.record_own_faults(&with_holder.proven_faults);
@@ -357,16 +367,18 @@ impl Candidate {
             0
         } else {
             let marks = &self.path.marks;
-            let own = marks.count_hidden_faults(&self.indicators, context);
+            let own = marks.count_unexplained_failures(&self.indicators, context);
             own.max(self.group.hidden_faults)
         };
-        let points = self.contributions(context).map(|(_, part)| part.points());
+        let points = self
+            .tracked_contributions(context)
+            .map(|(_, part)| part.points());
         self.fitness = Fitness {
             faults: self.count_faults(context),
             hidden_faults,
             has_extra_fault: with_holder.own.faults > 0,
             has_extra_failed_check: with_holder.own.has_failed_check,
-            has_older_file: self.has_older_file(context),
+            has_older_file: self.has_older_config_than_holder(context),
             base_priority: self.settings.base_priority,
             points: points.sum(),
             is_destination: self.moved_to == Some(context.me),
@@ -379,7 +391,7 @@ impl Candidate {
 
     /// Whether this node ranks lower because its configuration file is older than that of the VIP's
     /// last holder.
-    fn has_older_file(&self, context: &Context<'_>) -> bool {
+    fn has_older_config_than_holder(&self, context: &Context<'_>) -> bool {
         let Context {
             now, members, node, ..
         } = *context;
@@ -402,7 +414,7 @@ impl Candidate {
     /// service without a usable backend.
     fn count_faults(&self, context: &Context<'_>) -> u8 {
         let mut count: u8 = 0;
-        for (id, indicator) in self.indicators.failing_anywhere(context) {
+        for (id, indicator) in self.indicators.failing_on_any_node(context) {
             let own = context.node.results.get(id, context.now);
             if matches!(indicator, Indicator::Gateway(_)) && own.confirmed_at.is_none() {
                 // A new guard reports each gateway as silent until it has answered.
@@ -417,24 +429,24 @@ impl Candidate {
 
     /// Each service and check that the VIP tracks, with its effect on this node: points for the
     /// priority, or ineligibility.
-    pub(super) fn contributions<'a>(
+    pub(super) fn tracked_contributions<'a>(
         &'a self,
         context: &Context<'a>,
     ) -> impl Iterator<Item = (Tracked, Contribution)> + use<'a> {
         let services = &context.node.services;
         let track = self.settings.track.iter();
-        track.map(|&(tracked, weight)| (tracked, contribution(tracked, weight, services)))
+        track.map(|&(tracked, weight)| (tracked, current_contribution(tracked, weight, services)))
     }
 
     /// This node's effective priority if `points` were added to its tracked weights. The
     /// destination of an operator's `move` starts from the highest base priority of all nodes.
-    pub(super) fn priority_with(&self, points: i32, context: &Context<'_>) -> u8 {
+    pub(super) fn priority_with_extra_points(&self, points: i32, context: &Context<'_>) -> u8 {
         let vip = &self.settings;
         let mut base = vip.base_priority;
         if self.fitness.is_destination {
-            let others = context.members.advertising(vip.id);
+            let others = context.members.advertising_vip(vip.id);
             let bases = others.map(|other| other.vip.fitness.base_priority);
-            base = base_of_destination(base, bases.chain([vip.highest_priority]));
+            base = base_priority_after_move(base, bases.chain([vip.highest_priority]));
         }
         effective_priority(base, self.fitness.points + points)
     }
@@ -447,7 +459,7 @@ impl Candidate {
             return 0;
         }
         let failed = self.settings.track.iter().filter(|(tracked, weight)| {
-            let result = context.node.services.result(*tracked);
+            let result = context.node.services.tracked_result(*tracked);
             matches!(tracked, Tracked::Check(_)) && weight.is_failure(result)
         });
         failed.take(u8::MAX.into()).count() as u8
@@ -460,7 +472,7 @@ impl Candidate {
     /// advertisements from before their contact, so it must not depend on the other one.
     fn preempts(&self, is_holder: bool, context: &Context<'_>) -> bool {
         let policy = &self.settings.preempt_policy;
-        if self.moved_to == Some(context.me) || self.pinned_to() == Some(context.me) {
+        if self.moved_to == Some(context.me) || self.holder_of_group_leader() == Some(context.me) {
             return true;
         }
         if self.settings.base_priority == ADDRESS_OWNER {
@@ -474,12 +486,12 @@ impl Candidate {
         }
         // A holder that would have to wait as a backup doesn't win a split brain by its priority.
         policy.preempt_delay.is_zero()
-            && !self.is_recovering(context)
+            && !self.is_network_uncertain(context)
             && !context.node.services.has_failed_backend()
     }
 
     /// This node's eligibility, rank and probe settings, in the form that the VIP's election reads.
-    pub(crate) fn own(&self, context: &Context<'_>) -> Own {
+    pub(crate) fn election_input(&self, context: &Context<'_>) -> Own {
         let rank = self.rank(context);
         Own {
             ineligibility: self.ineligibility,
@@ -496,12 +508,12 @@ impl Candidate {
     pub(crate) fn rank(&self, context: &Context<'_>) -> Rank {
         let position = match self.settings.preempt_policy.placement {
             Placement::Address => 0,
-            Placement::Spread => position(self.settings.id, context.me),
+            Placement::Spread => rendezvous_position(self.settings.id, context.me),
         };
         Rank {
-            is_pinned: self.pinned_to() == Some(context.me),
+            is_pinned: self.holder_of_group_leader() == Some(context.me),
             is_owner: self.priority() == ADDRESS_OWNER,
-            faults: Reverse(self.fitness.all_faults()),
+            faults: Reverse(self.fitness.total_fault_count()),
             has_older_file: Reverse(self.fitness.has_older_file),
             effective_priority: self.priority(),
             is_destination: self.fitness.is_destination,
@@ -527,7 +539,7 @@ impl Candidate {
             return true;
         }
         members.starting(self.settings.id, now).any(|other| {
-            let mut theirs = Rank::of(&other);
+            let mut theirs = Rank::of_member(&other);
             // A starting node has not measured its faults yet.
             theirs.faults = rank.faults;
             theirs > rank
@@ -546,10 +558,10 @@ impl Candidate {
     /// because it may be unable to measure that as a backup.
     pub(crate) fn record_hand_over(&mut self, to: MemberId, context: &Context<'_>) {
         self.back_off.record_hand_over(to, context.now);
-        let successor = context.members.advertised(to, self.settings.id);
+        let successor = context.members.advertised_vip_entry(to, self.settings.id);
         let is_marked = successor.is_some_and(|vip| vip.fitness.hidden_faults > 0);
-        if is_marked && matches!(self.lead(to), Lead::Escape(_)) {
-            self.back_off.record_try(to);
+        if is_marked && matches!(self.lead_of(to), Lead::Escape(_)) {
+            self.back_off.record_try_of_marked_member(to);
         }
         for indicator in &self.disadvantage.indicators {
             if let Indicator::Listener(address) = indicator {
@@ -564,7 +576,7 @@ impl Candidate {
 
     /// Whether the VIP belongs to a group and isn't its first VIP (the leader), so that it goes
     /// wherever the leader goes.
-    pub(super) fn follows_leader(&self) -> bool {
+    pub(super) fn follows_group_leader(&self) -> bool {
         self.settings
             .leader
             .is_some_and(|leader| leader != self.settings.id)
@@ -572,8 +584,8 @@ impl Candidate {
 
     /// The node that has to hold this VIP because it holds the first VIP (the leader) of the VIP's
     /// group. `None` for the leader itself, without a group, or while the leader has no holder.
-    pub(super) fn pinned_to(&self) -> Option<MemberId> {
-        if self.follows_leader() {
+    pub(super) fn holder_of_group_leader(&self) -> Option<MemberId> {
+        if self.follows_group_leader() {
             self.group.holder
         } else {
             None
@@ -584,16 +596,16 @@ impl Candidate {
     /// and rank, so that the control loop may skip the VIP until then.
     pub(crate) fn is_stable(&self, context: &Context<'_>) -> bool {
         // A holder that lacks the backends of a required service stays eligible only for a while.
-        let mut contributions = self.contributions(context);
+        let mut contributions = self.tracked_contributions(context);
         if self.candidacy.eligible && contributions.any(|(_, one)| one == Contribution::Ineligible)
         {
             return false;
         }
         !self.disadvantage.awaits_proof
-            && !self.neighbours.is_in_doubt()
+            && !self.neighbours.may_be_cut_off()
             && self.neighbours.is_stable()
             && self.fitness.not_ready.is_none()
-            && !self.path.is_failing()
+            && !self.path.fails_path_checks()
     }
 
     /// When [`update`](Self::update) or the holder's decision is due even if nothing happens.
@@ -603,7 +615,7 @@ impl Candidate {
             Some(_) => None,
         };
         let ends_of_waits = [
-            self.link_recovered_at(context),
+            self.backends_rechecked_at(context),
             self.hold_down.map(|(until, _)| until),
             self.path.grace_ends_at(&self.indicators),
             first_path_check,
@@ -614,13 +626,13 @@ impl Candidate {
             .filter(|at| context.now < *at)
             .chain(self.back_off.deadline())
             .chain(self.neighbours.deadline())
-            .chain(self.delayed_returns(context).map(|delay| delay.until))
+            .chain(self.delayed_failbacks(context).map(|delay| delay.until))
             .min()
     }
 }
 
 /// A member's position in the order of a VIP with `placement = "spread"`, by rendezvous hashing.
 /// The highest value comes first.
-pub(super) fn position(vip: VipId, member: MemberId) -> u16 {
+pub(super) fn rendezvous_position(vip: VipId, member: MemberId) -> u16 {
     (hash(hash(vip.0) ^ member.0) >> 48) as u16
 }

@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use super::faults::VipIndicators;
-use super::priority::contribution;
+use super::priority::current_contribution;
 use crate::members::Member;
 use crate::model::{Indicator, Verdict, VipSettings};
-use crate::node::{Context, REPETITION_TIME, Streak};
+use crate::node::{Context, IndicatorStreak, REPETITION_TIME};
 use crate::services::CheckResult;
 
 /// How long a service has to fail on this node and pass on another before that counts, if the other
@@ -65,12 +65,12 @@ enum Proof {
 impl Proof {
     /// How far it is confirmed that `indicator`, a check or other measurement, fails on this node
     /// and passes on `member`.
-    fn of(indicator: Indicator, member: &Member, context: &Context<'_>) -> Self {
+    fn for_indicator(indicator: Indicator, member: &Member, context: &Context<'_>) -> Self {
         let Context { node, now, .. } = *context;
-        let Some(theirs) = Streak::of(member, indicator.id()) else {
+        let Some(theirs) = IndicatorStreak::advertised_by(member, indicator.id()) else {
             // The member reports its result when it has received this node's failure. But another
             // file may not have this indicator.
-            if node.has_same_file(member) {
+            if node.has_same_config(member) {
                 return Self::AwaitsRun;
             }
             return Self::Impossible;
@@ -95,7 +95,7 @@ impl Proof {
                 return Self::AwaitsRun;
             }
         }
-        if own.overlaps(theirs) {
+        if own.is_concurrent_with(theirs) {
             Self::Complete
         } else {
             Self::AwaitsRun
@@ -112,12 +112,12 @@ impl Comparison {
         context: &Context<'_>,
     ) -> Self {
         let mut comparison = Self::default();
-        if context.node.results.advertised().is_empty() {
+        if context.node.results.advertised_indicators().is_empty() {
             // No indicator fails on any node.
             return comparison;
         }
         comparison.compare_faults(indicators, member, context);
-        comparison.compare_tracked(vip, member, context);
+        comparison.compare_tracked_results(vip, member, context);
         comparison
     }
 
@@ -128,16 +128,17 @@ impl Comparison {
         member: &Member,
         context: &Context<'_>,
     ) {
-        for (id, indicator) in indicators.failing_anywhere(context) {
+        for (id, indicator) in indicators.failing_on_any_node(context) {
             let fails_here = context.node.results.get(id, context.now).fails();
-            let other_fails = Streak::of(member, id).is_some_and(Streak::fails);
+            let other_fails =
+                IndicatorStreak::advertised_by(member, id).is_some_and(IndicatorStreak::fails);
             if other_fails && !fails_here {
                 self.theirs.faults = self.theirs.faults.saturating_add(1);
             }
             if fails_here && !other_fails {
                 self.own.faults = self.own.faults.saturating_add(1);
-                let proof = Proof::of(indicator, member, context);
-                self.record_wait(proof);
+                let proof = Proof::for_indicator(indicator, member, context);
+                self.record_pending_proof(proof);
                 if proof == Proof::Complete {
                     self.proven_faults.push(indicator);
                 }
@@ -146,12 +147,17 @@ impl Comparison {
     }
 
     /// Finds the tracked checks and services that give this node fewer points than the member.
-    fn compare_tracked(&mut self, vip: &VipSettings, member: &Member, context: &Context<'_>) {
+    fn compare_tracked_results(
+        &mut self,
+        vip: &VipSettings,
+        member: &Member,
+        context: &Context<'_>,
+    ) {
         let services = &context.node.services;
         for &(tracked, weight) in &vip.track {
             let indicator = Indicator::from(tracked);
-            let own = services.result(tracked);
-            let theirs = match Streak::of(member, indicator.id()) {
+            let own = services.tracked_result(tracked);
+            let theirs = match IndicatorStreak::advertised_by(member, indicator.id()) {
                 Some(streak) => streak.result,
                 // A member advertises each failure, so it passes. A tracked file then contains 0.
                 None => CheckResult {
@@ -166,14 +172,15 @@ impl Comparison {
                 self.own.has_failed_check = true;
             }
 
-            let own_points = contribution(tracked, weight, services);
+            let own_points = current_contribution(tracked, weight, services);
             // Lost backends need no proof, so they cost the same on both sides of this comparison.
-            let their_points = weight.apply_in_part(theirs, services.reach(tracked));
+            let their_points =
+                weight.contribution_with_lost_backends(theirs, services.backend_reach(tracked));
             if own_points >= their_points {
                 continue;
             }
-            let proof = Proof::of(indicator, member, context);
-            self.record_wait(proof);
+            let proof = Proof::for_indicator(indicator, member, context);
+            self.record_pending_proof(proof);
             if proof != Proof::Complete {
                 self.unproven_points += their_points.points() - own_points.points();
             } else if weight.is_failure(own) {
@@ -182,7 +189,7 @@ impl Comparison {
         }
     }
 
-    fn record_wait(&mut self, proof: Proof) {
+    fn record_pending_proof(&mut self, proof: Proof) {
         match proof {
             Proof::AwaitsRun => self.awaits_run = true,
             Proof::AwaitsMinute => self.awaits_minute = true,

@@ -27,7 +27,7 @@ pub(crate) enum Decision {
 /// Decides whether this node keeps a VIP or hands it over. The node has held the VIP for
 /// `held_for`, and `term` is the number of that hold. `rebalance_target` is a node that holds too
 /// few VIPs with `placement = "spread"`.
-pub(crate) fn decide(
+pub(crate) fn decide_hand_over(
     own: &Candidate,
     term: u32,
     held_for: Duration,
@@ -42,15 +42,15 @@ pub(crate) fn decide(
         context,
     };
     if let Some(cause) = own.ineligibility {
-        return choice.resign(cause);
+        return choice.decide_for_ineligible_holder(cause);
     }
-    if own.follows_leader() {
-        return choice.follow_leader();
+    if own.follows_group_leader() {
+        return choice.hand_over_to_group_holder();
     }
-    if let Some(decision) = choice.escape() {
+    if let Some(decision) = choice.escape_from_own_failure() {
         return decision;
     }
-    if let Some(decision) = choice.end_failed_try() {
+    if let Some(decision) = choice.hand_back_after_failed_try() {
         return decision;
     }
     if let Some(decision) = choice.move_speculatively() {
@@ -59,7 +59,7 @@ pub(crate) fn decide(
     if let Some(decision) = choice.return_to_better_node() {
         return decision;
     }
-    choice.keep()
+    choice.keep_vip()
 }
 
 /// The inputs from which a VIP's holder decides whether to hand the VIP over, and to which node.
@@ -76,69 +76,74 @@ impl<'a> Choice<'a> {
     /// Chooses the successor of a holder that is no longer eligible for the VIP. The best candidate
     /// that can take the VIP gets it at once. Only a drained holder keeps the VIP until its
     /// successor is able to take it.
-    fn resign(&self, cause: Cause) -> Decision {
+    fn decide_for_ineligible_holder(&self, cause: Cause) -> Decision {
         // The advertisements can't show yet which nodes receive a new holder.
         let is_new = self.held_for < self.own.settings.advertisement_interval * 2;
-        let may_receive = |other: &Advertising<'_>| is_new || self.receives_holder(other);
+        let may_receive =
+            |other: &Advertising<'_>| is_new || self.reports_this_node_as_holder(other);
         // A node that can take the VIP comes before a better one that can't.
-        let first = self.alive().max_by_key(|other| {
+        let first = self.alive_candidates().max_by_key(|other| {
             let has_majority = !self.lacks_majority(other);
-            (has_majority, may_receive(other), Rank::of(other))
+            (has_majority, may_receive(other), Rank::of_member(other))
         });
         let Some(first) = first else {
             return Decision::HandOver(None, cause);
         };
         if cause == Cause::Drain {
             // A drained node still works, so it waits for the node that the command has judged.
-            return match self.why_unable(&first) {
-                Some(reason) => self.refuse(&first, reason),
-                None => hand_over(&first, cause),
+            return match self.why_unable_to_acquire(&first) {
+                Some(reason) => self.refuse_hand_over(&first, reason),
+                None => hand_over_to(&first, cause),
             };
         }
-        let able = self.best(|other| may_receive(other) && self.why_unable(other).is_none());
-        hand_over(&able.unwrap_or(first), cause)
+        let able = self.best_candidate(|other| {
+            may_receive(other) && self.why_unable_to_acquire(other).is_none()
+        });
+        hand_over_to(&able.unwrap_or(first), cause)
     }
 
     /// Hands a VIP of a group to the node that holds the group's first VIP (its leader). This node
     /// keeps the VIP while no other candidate holds the leader, or while that one isn't ready.
-    fn follow_leader(&self) -> Decision {
-        let Some(leader) = self.best(|other| self.own.pinned_to() == Some(other.id)) else {
+    fn hand_over_to_group_holder(&self) -> Decision {
+        let Some(leader) =
+            self.best_candidate(|other| self.own.holder_of_group_leader() == Some(other.id))
+        else {
             return Decision::Keep(None);
         };
         if let Some(reason) = self.why_no_takeover(&leader) {
-            return self.refuse(&leader, reason);
+            return self.refuse_hand_over(&leader, reason);
         }
         if !leader.vip.pinned {
             // A node that doesn't advertise the pin would hand the VIP back at once.
-            return self.refuse(&leader, Reason::Pending);
+            return self.refuse_hand_over(&leader, Reason::Pending);
         }
-        hand_over(&leader, Cause::Group)
+        hand_over_to(&leader, Cause::Group)
     }
 
     /// Decides on an *escape*: a hand-over because a check or other measurement is proven to fail
     /// on the holder and to pass on a better node. Unlike a failback, an escape isn't delayed by
     /// the successor's earlier losses of the VIP. `None` if no escape is due.
-    fn escape(&self) -> Option<Decision> {
+    fn escape_from_own_failure(&self) -> Option<Decision> {
         let Context { node, now, .. } = *self.context;
-        let next = self.best(|other| {
+        let next = self.best_candidate(|other| {
             self.cause_of_escape(other).is_some() && self.why_escape_waits(other).is_none()
         })?;
         // The proof of a still better node is usually only a moment behind. Without this wait the VIP
         // would move twice.
         let proven_at = self.own.standings.get(&next.id)?.since;
         if now < proven_at + node.timing.hang_timeout
-            && let Some(awaited) = self.best(|other| self.compare(other).awaits_run)
-            && Rank::of(&awaited) > Rank::of(&next)
+            && let Some(awaited) = self.best_candidate(|other| self.compare_with(other).awaits_run)
+            && Rank::of_member(&awaited) > Rank::of_member(&next)
         {
-            return Some(self.refuse(&next, Reason::BetterNodeExpected));
+            return Some(self.refuse_hand_over(&next, Reason::BetterNodeExpected));
         }
-        Some(hand_over(&next, self.cause_of_escape(&next)?))
+        Some(hand_over_to(&next, self.cause_of_escape(&next)?))
     }
 
     /// The cause to report if the holder hands the VIP to `other` because of a proven failure of
     /// its own (an *escape*). `None` if the holder has no such reason to hand it to `other`.
     fn cause_of_escape(&self, other: &Advertising<'_>) -> Option<Cause> {
-        match self.own.lead(other.id) {
+        match self.own.lead_of(other.id) {
             Lead::Escape(Some(fault)) => Some(fault),
             // `preempt = false` stops each move for which only the priority speaks.
             Lead::Escape(None) if other.vip.fitness.preempts => Some(cause_of_preemption(other)),
@@ -150,27 +155,27 @@ impl<'a> Choice<'a> {
     /// `None` if the hand-over can happen now.
     fn why_escape_waits(&self, other: &Advertising<'_>) -> Option<Reason> {
         let is_marked = other.vip.fitness.hidden_faults > 0;
-        if is_marked && self.context.now < self.own.back_off.next_try(other.id) {
+        if is_marked && self.context.now < self.own.back_off.next_try_at(other.id) {
             return Some(Reason::FailedTry);
         }
-        self.why_not_ready(other)
+        self.why_successor_not_ready(other)
     }
 
     /// Hands the VIP back to the previous holder after a *failed try*: this node got the VIP
     /// although its ports had failed the path checks in an earlier hold, and they fail again. The
     /// previous holder gets the VIP despite its own fault, because it can serve clients. `None` if
     /// that doesn't apply.
-    fn end_failed_try(&self) -> Option<Decision> {
+    fn hand_back_after_failed_try(&self) -> Option<Decision> {
         let id = self.own.path.holder_before_failed_try()?;
-        let previous = self.best(|other| other.id == id)?;
+        let previous = self.best_candidate(|other| other.id == id)?;
         // An address owner would take the VIP back at once, and a previous holder without a working
         // port would be no better than this node.
         if self.own.priority() == ADDRESS_OWNER || !self.can_serve_clients(&previous) {
             return None;
         }
-        Some(match self.why_not_ready(&previous) {
-            Some(reason) => self.refuse(&previous, reason),
-            None => hand_over(&previous, Cause::PathFailed),
+        Some(match self.why_successor_not_ready(&previous) {
+            Some(reason) => self.refuse_hand_over(&previous, reason),
+            None => hand_over_to(&previous, Cause::PathFailed),
         })
     }
 
@@ -179,7 +184,7 @@ impl<'a> Choice<'a> {
     /// database, it also must not fail a tracked check that this node passes.
     fn can_serve_clients(&self, other: &Advertising<'_>) -> bool {
         let indicators = &self.own.indicators;
-        if indicators.follows_primary && self.compare(other).theirs.has_failed_check {
+        if indicators.follows_primary && self.compare_with(other).theirs.has_failed_check {
             return false;
         }
         let faultless = indicators.ports.iter().filter(|port| {
@@ -206,46 +211,48 @@ impl<'a> Choice<'a> {
             // An address owner would take the VIP back at once.
             return None;
         }
-        let next = self.next_node_to_try()?;
-        if let Some(reason) = self.why_not_ready(&next) {
-            return Some(self.refuse(&next, reason));
+        let next = self.speculative_destination()?;
+        if let Some(reason) = self.why_successor_not_ready(&next) {
+            return Some(self.refuse_hand_over(&next, reason));
         }
         if self.awaits_proof(&next) {
             // The candidate may only be the first to notice a repair of all nodes.
-            return Some(self.refuse(&next, Reason::AwaitsProof));
+            return Some(self.refuse_hand_over(&next, Reason::AwaitsProof));
         }
-        Some(hand_over(&next, Cause::PathFailed))
+        Some(hand_over_to(&next, Cause::PathFailed))
     }
 
     /// The node that gets the VIP when no port of this holder answers (a speculative move). That is
     /// the best node whose ports didn't fail during its own last hold. If there is none, it is the
     /// node whose next try has been due for longest.
-    fn next_node_to_try(&self) -> Option<Advertising<'a>> {
+    fn speculative_destination(&self) -> Option<Advertising<'a>> {
         let is_due = |other: &Advertising<'_>| {
-            self.context.now >= self.next_speculative_move_to(other) && self.is_worth_trying(other)
+            self.context.now >= self.speculative_move_due_at(other)
+                && self.may_get_speculative_move(other)
         };
-        if let Some(unmarked) = self.best(|other| !other.vip.is_marked && is_due(other)) {
+        if let Some(unmarked) = self.best_candidate(|other| !other.vip.is_marked && is_due(other)) {
             return Some(unmarked);
         }
-        self.alive().filter(is_due).max_by_key(|other| {
-            let due_at = self.next_speculative_move_to(other);
-            (Reverse(due_at), Rank::of(other))
+        self.alive_candidates().filter(is_due).max_by_key(|other| {
+            let due_at = self.speculative_move_due_at(other);
+            (Reverse(due_at), Rank::of_member(other))
         })
     }
 
     /// The earliest time at which a holder whose ports don't answer may hand the VIP to `other`, to
     /// try whether it works there (a speculative move).
-    fn next_speculative_move_to(&self, other: &Advertising<'_>) -> Time {
+    fn speculative_move_due_at(&self, other: &Advertising<'_>) -> Time {
         let own = self.own;
-        let time_for_others = own.path.grace(&own.indicators) * self.alive().count() as u32;
+        let time_for_others =
+            own.path.grace_period(&own.indicators) * self.alive_candidates().count() as u32;
         own.back_off
-            .next_speculative_move(other.id, other.vip.is_marked, time_for_others)
+            .speculative_move_due_at(other.id, other.vip.is_marked, time_for_others)
     }
 
     /// Whether a holder whose ports don't answer may try `other` as the next holder. It skips a
     /// node that can't take over at once, has a failure that the holder doesn't have, or has a
     /// fault at each port.
-    fn is_worth_trying(&self, other: &Advertising<'_>) -> bool {
+    fn may_get_speculative_move(&self, other: &Advertising<'_>) -> bool {
         let own = self.own;
         if other.vip.is_marked && !own.path.has_answered {
             // A marked node is tried again only if a port has ever answered. Otherwise the firewalls
@@ -255,7 +262,7 @@ impl<'a> Choice<'a> {
         if self.why_no_takeover(other).is_some() {
             return false;
         }
-        if self.compare(other).theirs != Failures::default() {
+        if self.compare_with(other).theirs != Failures::default() {
             // The node has a fault or a failed tracked check that the holder doesn't have.
             return false;
         }
@@ -268,46 +275,47 @@ impl<'a> Choice<'a> {
     /// an equal one for `placement = "spread"`. An operator's `move` is a return without a delay.
     /// `None` if no node should get the VIP in this way.
     fn return_to_better_node(&self) -> Option<Decision> {
-        if let Some(destination) = self.best(|other| self.own.moved_to == Some(other.id))
+        if let Some(destination) = self.best_candidate(|other| self.own.moved_to == Some(other.id))
             && !destination.vip.fitness.is_destination
         {
             // Until the command reaches its destination, a third node can look like the best one.
-            return Some(self.refuse(&destination, Reason::Pending));
+            return Some(self.refuse_hand_over(&destination, Reason::Pending));
         }
         // A node that has to wait doesn't keep the VIP from the next one, unless an operator wants it there.
-        let due = self.best(|other| {
-            let is_ordered = self.own.is_ordered_to(other.id, self.context.now);
-            self.is_owed_return(other) && (is_ordered || self.why_return_waits(other).is_none())
+        let due = self.best_candidate(|other| {
+            let is_ordered = self.own.is_move_ordered_to(other.id, self.context.now);
+            self.qualifies_for_failback(other)
+                && (is_ordered || self.why_failback_waits(other).is_none())
         });
         let next = match due {
             Some(due) => due,
-            None => self.best(|other| self.is_owed_return(other))?,
+            None => self.best_candidate(|other| self.qualifies_for_failback(other))?,
         };
-        Some(match self.why_return_waits(&next) {
-            Some(reason) => self.refuse(&next, reason),
-            None => hand_over(&next, cause_of_preemption(&next)),
+        Some(match self.why_failback_waits(&next) {
+            Some(reason) => self.refuse_hand_over(&next, reason),
+            None => hand_over_to(&next, cause_of_preemption(&next)),
         })
     }
 
     /// Whether this working holder should hand the VIP to `other`, now or after a delay. `other`
     /// has to be better, or equal and short of VIPs, and has to be allowed to preempt.
-    fn is_owed_return(&self, other: &Advertising<'_>) -> bool {
-        let is_better = match self.own.lead(other.id) {
+    fn qualifies_for_failback(&self, other: &Advertising<'_>) -> bool {
+        let is_better = match self.own.lead_of(other.id) {
             Lead::Ahead => true,
             Lead::Equal => self.rebalance_target == Some(other.id),
             Lead::Behind | Lead::Escape(_) => false,
         };
-        is_better && self.own.may_return_to(other, self.context)
+        is_better && self.own.may_fail_back_to(other, self.context)
     }
 
     /// Why this working holder doesn't hand the VIP to the better candidate `other` yet (a
     /// failback). `None` if the hand-over can happen now.
-    fn why_return_waits(&self, other: &Advertising<'_>) -> Option<Reason> {
+    fn why_failback_waits(&self, other: &Advertising<'_>) -> Option<Reason> {
         let Context { node, now, .. } = *self.context;
-        if self.own.is_ordered_to(other.id, now) {
-            return self.why_not_ready(other);
+        if self.own.is_move_ordered_to(other.id, now) {
+            return self.why_successor_not_ready(other);
         }
-        if let Some(delay) = self.own.delay_of_return(other, now) {
+        if let Some(delay) = self.own.failback_delay(other, now) {
             return Some(delay.reason);
         }
         if let Some(reason) = self.why_no_takeover(other) {
@@ -317,7 +325,7 @@ impl<'a> Choice<'a> {
             return Some(reason);
         }
         // A holder that has just started may not have received the best node yet.
-        if node.readiness.has_just_started(now) || self.expects_node_above(other) {
+        if node.readiness.has_just_started(now) || self.expects_better_successor(other) {
             return Some(Reason::BetterNodeExpected);
         }
         None
@@ -326,38 +334,48 @@ impl<'a> Choice<'a> {
     /// Returns the decision to keep the VIP. If this holder has a failure and the hand-over only
     /// waits for its confirmation or for the successor, the decision names that node and the
     /// reason.
-    fn keep(&self) -> Decision {
-        let waiting =
-            self.best(|other| self.cause_of_escape(other).is_some() || self.awaits_proof(other));
+    fn keep_vip(&self) -> Decision {
+        let waiting = self.best_candidate(|other| {
+            self.cause_of_escape(other).is_some() || self.awaits_proof(other)
+        });
         let Some(waiting) = waiting else {
             return Decision::Keep(None);
         };
         let own_rank = self.own.rank(self.context);
         let is_proven = self.cause_of_escape(&waiting).is_some();
-        if !is_proven && Rank::of(&waiting).compare_merit(own_rank).is_le() {
+        if !is_proven
+            && Rank::of_member(&waiting)
+                .compare_without_tie_breakers(own_rank)
+                .is_le()
+        {
             // The proof would move nothing.
             return Decision::Keep(None);
         }
         let reason = if let Some(reason) = self.why_escape_waits(&waiting) {
             reason
-        } else if self.compare(&waiting).awaits_minute {
+        } else if self.compare_with(&waiting).awaits_minute {
             Reason::Unsteady
         } else {
             Reason::AwaitsProof
         };
-        self.refuse(&waiting, reason)
+        self.refuse_hand_over(&waiting, reason)
     }
 }
 
 /// The queries about the other candidates on which the holder's decision is based.
 impl<'a> Choice<'a> {
     /// The alive candidate with the highest rank, among those for which `accepts` is true.
-    fn best(&self, accepts: impl Fn(&Advertising<'a>) -> bool) -> Option<Advertising<'a>> {
-        self.alive().filter(accepts).max_by_key(Rank::of)
+    fn best_candidate(
+        &self,
+        accepts: impl Fn(&Advertising<'a>) -> bool,
+    ) -> Option<Advertising<'a>> {
+        self.alive_candidates()
+            .filter(accepts)
+            .max_by_key(Rank::of_member)
     }
 
     /// The other nodes that are candidates for the VIP, and whose advertisements arrive in time.
-    fn alive(&self) -> impl Iterator<Item = Advertising<'a>> {
+    fn alive_candidates(&self) -> impl Iterator<Item = Advertising<'a>> {
         let Context { members, now, .. } = *self.context;
         let candidates = members.candidates(self.own.settings.id, now);
         candidates.filter(move |other| other.member.is_alive(now))
@@ -365,12 +383,12 @@ impl<'a> Choice<'a> {
 
     /// Returns the decision to keep the VIP instead of handing it to `other`. The holder advertises
     /// `reason`, and the remaining seconds if the reason is a delay.
-    fn refuse(&self, other: &Advertising<'_>, reason: Reason) -> Decision {
+    fn refuse_hand_over(&self, other: &Advertising<'_>, reason: Reason) -> Decision {
         let now = self.context.now;
-        let seconds = match self.own.delay_of_return(other, now) {
+        let seconds = match self.own.failback_delay(other, now) {
             Some(delay) if delay.reason == reason => delay.until.since(now).as_secs() + 1,
             _ if reason == Reason::FailedTry => {
-                self.own.back_off.next_try(other.id).since(now).as_secs() + 1
+                self.own.back_off.next_try_at(other.id).since(now).as_secs() + 1
             }
             _ => 0,
         };
@@ -382,20 +400,20 @@ impl<'a> Choice<'a> {
     }
 
     /// The faults and failed tracked checks in which this holder and the candidate `other` differ.
-    fn compare(&self, other: &Advertising<'_>) -> Comparison {
-        self.own.compare(other.member, self.context)
+    fn compare_with(&self, other: &Advertising<'_>) -> Comparison {
+        self.own.compare_with(other.member, self.context)
     }
 
     /// Whether this holder has a failure that `other` doesn't report, and the two nodes have yet to
     /// confirm that difference. Until then the failure doesn't move the VIP.
     fn awaits_proof(&self, other: &Advertising<'_>) -> bool {
-        self.compare(other).awaits_proof()
+        self.compare_with(other).awaits_proof()
     }
 
     /// Why `other` isn't ready to replace a failing holder; `None` if it is. A successor has to
     /// receive the holder's advertisements, be able to get the votes, and have results for its own
     /// checks.
-    fn why_not_ready(&self, other: &Advertising<'_>) -> Option<Reason> {
+    fn why_successor_not_ready(&self, other: &Advertising<'_>) -> Option<Reason> {
         if let Some(reason) = self.why_no_takeover(other) {
             return Some(reason);
         }
@@ -408,7 +426,7 @@ impl<'a> Choice<'a> {
 
     /// Whether `other` advertises this node, with its present term, as the VIP's holder. That shows
     /// that it receives this node's advertisements.
-    fn receives_holder(&self, other: &Advertising<'_>) -> bool {
+    fn reports_this_node_as_holder(&self, other: &Advertising<'_>) -> bool {
         let hold = Holder {
             member: self.context.me,
             term: self.term,
@@ -419,8 +437,8 @@ impl<'a> Choice<'a> {
     /// Why `other` would not acquire the VIP at once, with all its connections, if this holder
     /// released it now. `None` if it would.
     fn why_no_takeover(&self, other: &Advertising<'_>) -> Option<Reason> {
-        if self.receives_holder(other) {
-            self.why_unable(other)
+        if self.reports_this_node_as_holder(other) {
+            self.why_unable_to_acquire(other)
         } else {
             Some(Reason::HolderNotReceived)
         }
@@ -429,11 +447,11 @@ impl<'a> Choice<'a> {
     /// Why `other` could not acquire the VIP at once even if it received this holder's resignation:
     /// its guard process doesn't run yet, the connection sync to it is unfinished, or it lacks a
     /// majority. `None` if it could.
-    fn why_unable(&self, other: &Advertising<'_>) -> Option<Reason> {
+    fn why_unable_to_acquire(&self, other: &Advertising<'_>) -> Option<Reason> {
         let node = self.context.node;
         if !other.member.advertisement().guard_runs {
             Some(Reason::GuardStarting)
-        } else if node.transfers.is_sending_to(other.member) {
+        } else if node.transfers.awaits_confirmation_from(other.member) {
             Some(Reason::ConnectionSync)
         } else if self.lacks_majority(other) {
             Some(Reason::NoMajority)
@@ -457,7 +475,9 @@ impl<'a> Choice<'a> {
         };
         // Count the votes of the members that are connected to the candidate, of the candidate
         // itself, and of this node.
-        let connected = members.connected_to(id, member, now).chain([(id, member)]);
+        let connected = members
+            .with_two_way_unicast_to(id, member, now)
+            .chain([(id, member)]);
         let voting = connected.filter(|(_, voter)| voter.advertisement().can_vote);
         let mut votes: Vec<_> = voting.map(|(id, voter)| (id, voter.voters())).collect();
         if node.can_vote && member.has_unicast_with(me) {
@@ -468,14 +488,16 @@ impl<'a> Choice<'a> {
 
     /// Whether a better member than `successor` would soon take the VIP from it, so that the VIP
     /// would move twice.
-    fn expects_node_above(&self, successor: &Advertising<'_>) -> bool {
+    fn expects_better_successor(&self, successor: &Advertising<'_>) -> bool {
         let Context {
             members, node, now, ..
         } = *self.context;
-        for other in members.advertising(self.own.settings.id) {
+        for other in members.advertising_vip(self.own.settings.id) {
             let is_contender = other.vip.state == VipState::Backup || other.vip.starting;
-            let is_above = Rank::of(&other).compare_merit(Rank::of(successor)).is_gt();
-            if !is_contender || !is_above || !other.member.is_present(now) {
+            let is_above = Rank::of_member(&other)
+                .compare_without_tie_breakers(Rank::of_member(successor))
+                .is_gt();
+            if !is_contender || !is_above || !other.member.is_alive_or_suspect(now) {
                 continue;
             }
             if self.awaits_proof(&other) {
@@ -483,7 +505,7 @@ impl<'a> Choice<'a> {
             }
             // The member's advertisements are late, or it may not have received this new hold yet.
             let is_late = !other.member.is_alive(now) || self.held_for < node.timing.hang_timeout;
-            if is_late && self.own.may_return_to(&other, self.context) {
+            if is_late && self.own.may_fail_back_to(&other, self.context) {
                 return true;
             }
         }
@@ -491,7 +513,7 @@ impl<'a> Choice<'a> {
     }
 }
 
-fn hand_over(successor: &Advertising<'_>, cause: Cause) -> Decision {
+fn hand_over_to(successor: &Advertising<'_>, cause: Cause) -> Decision {
     Decision::HandOver(Some(successor.id), cause)
 }
 

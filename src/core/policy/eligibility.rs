@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::candidate::Candidate;
 use super::priority::{Candidacy, Contribution};
-use crate::guard::count_recent;
+use crate::guard::record_and_count_recent;
 use crate::members::Advertising;
 use crate::model::{AdminState, Cause, Indicator, LinkState, Reason, Time, Tracked, Verdict};
 use crate::node::Context;
@@ -54,19 +54,22 @@ impl Candidate {
     pub(super) fn host_ineligibility(&self, context: &Context<'_>) -> Option<Cause> {
         let node = context.node;
         let link = self.link.unwrap_or_default();
-        if node.settings.witness || node.becomes_witness || node.is_unlisted(context.now) {
+        if node.settings.witness
+            || node.becomes_witness
+            || node.is_excluded_by_voter_lists(context.now)
+        {
             Some(Cause::Ineligible)
         } else if node.stop.is_some() {
             Some(Cause::Shutdown)
         } else if node.admin_state != AdminState::Ready {
             Some(Cause::Drain)
-        } else if let Some(cause) = link.ineligibility() {
+        } else if let Some(cause) = link.ineligibility_cause() {
             Some(cause)
         } else if link == LinkState::Partial && self.can_another_have_all_addresses(context) {
             // This node can have only some of the addresses, and another node can have all. If none
             // could, it would stay eligible, because some are better than none.
             Some(Cause::AddressRefused)
-        } else if self.neighbours.misses_clients() {
+        } else if self.neighbours.is_cut_off_from_network() {
             Some(Cause::ClientsUnreachable)
         } else {
             // The remaining reasons: the node is starting, doesn't listen, is checking its backends
@@ -84,25 +87,25 @@ impl Candidate {
     /// Derives this node's priority, and whether everything that it tracks with weight 0 is healthy.
     pub(super) fn update_candidacy(&mut self, is_holding: bool, context: &Context<'_>) {
         let mut eligible = true;
-        for (tracked, contribution) in self.contributions(context) {
+        for (tracked, contribution) in self.tracked_contributions(context) {
             if contribution != Contribution::Ineligible {
                 continue;
             }
             // One failed connection of a client can be all that has happened, so a holder waits.
-            if is_holding && self.may_share_loss_of_backends(tracked, context) {
+            if is_holding && self.may_service_fail_on_all_nodes(tracked, context) {
                 continue;
             }
             eligible = false;
         }
         self.candidacy = Candidacy {
-            effective_priority: self.priority_with(0, context),
+            effective_priority: self.priority_with_extra_points(0, context),
             eligible,
         };
     }
 
     /// Whether `tracked` is a service, and it is still undecided whether its backends have failed
     /// for the other nodes, too. A holder keeps the VIP until that is decided.
-    fn may_share_loss_of_backends(&self, tracked: Tracked, context: &Context<'_>) -> bool {
+    fn may_service_fail_on_all_nodes(&self, tracked: Tracked, context: &Context<'_>) -> bool {
         let Context {
             now, members, node, ..
         } = *context;
@@ -115,33 +118,33 @@ impl Candidate {
             return false;
         }
         let lost_at = node.results.get(indicator.id(), now).since;
-        if now < lost_at + self.time_to_notice(context) {
+        if now < lost_at + self.max_detection_lag(context) {
             return true;
         }
         // A node that is still a candidate will complete the proof, or lose the backends itself.
         let mut candidates = members.candidates(self.settings.id, now);
-        candidates.any(|other| node.has_same_file(other.member))
+        candidates.any(|other| node.has_same_config(other.member))
     }
 
     /// How much later than another node this one can notice a change of the tracked backends.
-    fn time_to_notice(&self, context: &Context<'_>) -> Duration {
+    fn max_detection_lag(&self, context: &Context<'_>) -> Duration {
         let services = context.node.services.tracked_by(&self.settings);
         services
-            .map(Service::time_to_notice)
+            .map(Service::max_detection_lag)
             .max()
             .unwrap_or_default()
     }
 
     /// The time by which the tracked backends have been checked again, after the link of the VIP's
     /// interface has come back. `None` if the link has never come back.
-    pub(super) fn link_recovered_at(&self, context: &Context<'_>) -> Option<Time> {
-        Some(self.link_returned_at? + self.time_to_notice(context))
+    pub(super) fn backends_rechecked_at(&self, context: &Context<'_>) -> Option<Time> {
+        Some(self.link_returned_at? + self.max_detection_lag(context))
     }
 
     /// Whether this node may be losing the VIP's network, or has only just got it back.
-    pub(super) fn is_recovering(&self, context: &Context<'_>) -> bool {
-        let recovered_at = self.link_recovered_at(context);
-        self.neighbours.is_in_doubt() || recovered_at.is_some_and(|at| context.now < at)
+    pub(super) fn is_network_uncertain(&self, context: &Context<'_>) -> bool {
+        let recovered_at = self.backends_rechecked_at(context);
+        self.neighbours.may_be_cut_off() || recovered_at.is_some_and(|at| context.now < at)
     }
 
     /// Why this backup isn't ready to replace a running holder; `None` if it is. Each reason is a
@@ -153,14 +156,14 @@ impl Candidate {
         context: &Context<'_>,
     ) -> Option<Reason> {
         let services = &context.node.services;
-        if self.is_recovering(context) {
+        if self.is_network_uncertain(context) {
             return Some(Reason::Recovering);
         }
         if self.awaits_path_checks(holder, context) {
             return Some(Reason::PortUnchecked);
         }
         let mut track = self.settings.track.iter();
-        if track.any(|(tracked, _)| services.result(*tracked).verdict == Verdict::Unknown) {
+        if track.any(|(tracked, _)| services.tracked_result(*tracked).verdict == Verdict::Unknown) {
             return Some(Reason::TrackUnchecked);
         }
         if services.has_unconfirmed_verdict(holder.id) {
@@ -169,7 +172,7 @@ impl Candidate {
             // the primary is.
             return Some(Reason::BackendsUnconfirmed);
         }
-        if self.may_lose_lead(holder, context) {
+        if self.may_lose_priority_lead(holder, context) {
             // A node that has lost backends starts with its whole priority after a restart. It would
             // get the VIP back, and give it away again 15 s later.
             return Some(Reason::BackendsUnconfirmed);
@@ -179,19 +182,20 @@ impl Candidate {
 
     /// Whether this node's priority may fall to that of the holder in a few seconds, because a backend is
     /// down only here.
-    fn may_lose_lead(&self, holder: Advertising<'_>, context: &Context<'_>) -> bool {
+    fn may_lose_priority_lead(&self, holder: Advertising<'_>, context: &Context<'_>) -> bool {
         let services = &context.node.services;
         let mut points_at_stake = 0;
         for &(tracked, weight) in &self.settings.track {
             if let Tracked::Service(id) = tracked
-                && services.get(id).is_some_and(Service::has_pending_loss)
-                && weight.counts_in_part(services.result(tracked))
+                && services.get(id).is_some_and(Service::may_lose_backend_soon)
+                && weight.is_reduced_by_lost_backends(services.tracked_result(tracked))
             {
                 points_at_stake += i32::from(weight.weight).abs();
             }
         }
         points_at_stake > 0
-            && self.priority_with(-points_at_stake, context) <= holder.vip.effective_priority
+            && self.priority_with_extra_points(-points_at_stake, context)
+                <= holder.vip.effective_priority
     }
 
     /// Whether a path check is still missing that could show a closed port of this backup.
@@ -213,7 +217,7 @@ impl Candidate {
         let will_repeat = match cause {
             Cause::AddressRefused => true,
             Cause::AddressRemoved => {
-                count_recent(&mut self.removals, REMOVAL_PERIOD, now) >= MAX_REMOVALS
+                record_and_count_recent(&mut self.removals, REMOVAL_PERIOD, now) >= MAX_REMOVALS
             }
             _ => false,
         };

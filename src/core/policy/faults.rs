@@ -11,8 +11,8 @@ use crate::members::Member;
 use crate::model::{
     Indicator, IndicatorId, PortId, ServiceId, ServiceSettings, Tracked, VipId, VipSettings,
 };
-use crate::node::{Context, Streak};
-use crate::paths::own_port;
+use crate::node::{Context, IndicatorStreak};
+use crate::paths::port_id_at_node;
 
 /// How far apart two nodes can notice a shared fault of a gateway, a route, a listener, or a port
 /// with `active = "all"`. They measure each about once a second.
@@ -64,7 +64,9 @@ impl Port {
     /// Whether a member advertises that the port is closed, or lacks its listener.
     pub(super) fn fails_on(&self, member: &Member) -> bool {
         let mut indicators = self.indicators().into_iter();
-        indicators.any(|one| Streak::of(member, one.id()).is_some_and(Streak::fails))
+        indicators.any(|one| {
+            IndicatorStreak::advertised_by(member, one.id()).is_some_and(IndicatorStreak::fails)
+        })
     }
 
     /// Whether a member advertises that the port's service has no usable backend.
@@ -72,7 +74,8 @@ impl Port {
         let Some(service) = self.service else {
             return false;
         };
-        Streak::of(member, Indicator::Service(service).id()).is_some_and(Streak::fails)
+        IndicatorStreak::advertised_by(member, Indicator::Service(service).id())
+            .is_some_and(IndicatorStreak::fails)
     }
 }
 
@@ -97,13 +100,13 @@ impl VipIndicators {
     /// Builds the list of what each node measures, for each group of VIPs and for each VIP without
     /// a group. The key is the id of the group's first VIP, or of the single VIP. A group has the
     /// faults of all its VIPs.
-    pub(crate) fn of_groups<'a>(
+    pub(crate) fn by_group<'a>(
         vips: impl Iterator<Item = &'a VipSettings>,
         services: &[ServiceSettings],
     ) -> BTreeMap<VipId, Arc<Self>> {
         let mut groups: BTreeMap<VipId, Self> = BTreeMap::new();
         for vip in vips {
-            let group = groups.entry(vip.elected_as()).or_default();
+            let group = groups.entry(vip.group_leader_or_self()).or_default();
             group.add_vip(vip);
             group.add_ports(vip, services);
         }
@@ -153,19 +156,21 @@ impl VipIndicators {
             let Some(check) = &service.path_check else {
                 continue;
             };
-            for address in check.frontends(&vip.addresses) {
+            for address in check.addresses_to_check_at_vip(&vip.addresses) {
                 let listens_at_node = service.is_udp || !check.is_only_at_vip(address);
-                let own_id = own_port(listens_at_node.then_some(service.id), address);
+                let own_id = port_id_at_node(listens_at_node.then_some(service.id), address);
                 self.add_port(Some(service.id), address, Some(own_id));
             }
         }
         let checks = vip.path_check.iter();
-        let checked = checks.flat_map(|check| check.frontends(&vip.addresses));
+        let checked = checks.flat_map(|check| check.addresses_to_check_at_vip(&vip.addresses));
         let checked: Vec<_> = checked.collect();
         for ip in &vip.addresses {
             for port in &vip.local_ports {
                 let address = SocketAddr::new(*ip, *port);
-                let own_id = checked.contains(&address).then(|| own_port(None, address));
+                let own_id = checked
+                    .contains(&address)
+                    .then(|| port_id_at_node(None, address));
                 self.add_port(None, address, own_id);
             }
         }
@@ -201,11 +206,11 @@ impl VipIndicators {
 
     /// Those measurements of this VIP (gateway, routes, services, ports) that fail on at least one
     /// node, each with its id.
-    pub(crate) fn failing_anywhere<'a>(
+    pub(crate) fn failing_on_any_node<'a>(
         &'a self,
         context: &Context<'a>,
     ) -> impl Iterator<Item = (IndicatorId, Indicator)> + use<'a> {
-        let advertised = context.node.results.advertised();
+        let advertised = context.node.results.advertised_indicators();
         let own = self.faults.iter().map(|(id, indicator)| (*id, *indicator));
         own.filter(move |(id, _)| advertised.binary_search(id).is_ok())
     }

@@ -17,7 +17,10 @@ use crate::node::Context;
 
 /// Combines the states of the VIPs of each group, and stores the result in each of them. Each VIP
 /// comes with its present holder.
-pub(crate) fn update(vips: Vec<(&mut Candidate, Option<MemberId>)>, context: &Context<'_>) {
+pub(crate) fn update_group_states(
+    vips: Vec<(&mut Candidate, Option<MemberId>)>,
+    context: &Context<'_>,
+) {
     let mut groups: BTreeMap<Option<VipId>, Group> = BTreeMap::new();
     for (vip, holder) in &vips {
         let group = groups.entry(vip.settings.leader).or_default();
@@ -33,9 +36,12 @@ pub(crate) fn update(vips: Vec<(&mut Candidate, Option<MemberId>)>, context: &Co
         if vip.link == Some(LinkState::Partial) {
             group.is_partial = true;
         }
-        if !vip.follows_leader() {
+        if !vip.follows_group_leader() {
             group.holder = *holder;
-            group.hidden_faults = vip.path.marks.count_hidden_faults(&vip.indicators, context);
+            group.hidden_faults = vip
+                .path
+                .marks
+                .count_unexplained_failures(&vip.indicators, context);
         }
     }
     for (vip, _) in vips {

@@ -43,7 +43,7 @@ impl Marks {
 
     /// Forgets all ports that failed while this node held the VIP, if one of them is repaired: the
     /// firewall has opened it, or its program listens again. Returns whether that has happened.
-    pub(super) fn end_if_opened(
+    pub(super) fn clear_if_port_opened(
         &mut self,
         indicators: &VipIndicators,
         context: &Context<'_>,
@@ -54,7 +54,7 @@ impl Marks {
                 // A reload has removed the port.
                 continue;
             };
-            let mut state = PortState::own(port, context);
+            let mut state = PortState::on_this_node(port, context);
             if before.is_closed && !is_checked {
                 // No node checks this one at present, so the port only looks open.
                 state.is_closed = true;
@@ -89,7 +89,7 @@ impl Marks {
     /// Counts the ports that failed while this node held the VIP, and that aren't known to be
     /// closed or without a listener now. Each adds one fault to the node's rank. The other ports
     /// count as faults already.
-    pub(super) fn count_hidden_faults(
+    pub(super) fn count_unexplained_failures(
         &self,
         indicators: &VipIndicators,
         context: &Context<'_>,

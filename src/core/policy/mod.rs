@@ -45,9 +45,9 @@ mod standings;
 mod tests;
 
 pub(crate) use self::candidate::{Candidate, SavedCandidate};
-pub(crate) use self::decision::{Decision, decide};
+pub(crate) use self::decision::{Decision, decide_hand_over};
 pub(crate) use self::faults::VipIndicators;
 pub use self::order::{MoveRefusal, NodeOrder, Shortage};
-pub(crate) use self::order::{ShareRank, reason_of};
-pub(crate) use self::priority::contribution;
+pub(crate) use self::order::{ShareRank, why_not_holder};
+pub(crate) use self::priority::current_contribution;
 pub use self::priority::{Candidacy, Contribution};

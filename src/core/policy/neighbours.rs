@@ -91,7 +91,7 @@ impl Neighbours {
         // shows nothing.
         let is_missing = self.neighbour.is_none() && vip.probe_method == ProbeMethod::Arp;
         let of_others = if is_missing {
-            context.members.neighbour(vip.id, now)
+            context.members.neighbour_reached_by_any_member(vip.id, now)
         } else {
             None
         };
@@ -138,7 +138,7 @@ impl Neighbours {
 
     /// Records that this process was paused for `late`. That time doesn't count as time in which
     /// this node has reached no machine on the VIP's network, because it may not have probed any.
-    pub(crate) fn record_pause(&mut self, late: Duration, now: Time) {
+    pub(crate) fn record_process_pause(&mut self, late: Duration, now: Time) {
         if let Some(since) = &mut self.debounce.contradicted_since {
             *since = *since + late.min(now.since(*since));
         }
@@ -146,13 +146,13 @@ impl Neighbours {
 
     /// Whether this node is cut off from the VIP's network: it has reached no machine there for a
     /// while although another node does, or it has lost them together with all peers.
-    pub(super) fn misses_clients(&self) -> bool {
+    pub(super) fn is_cut_off_from_network(&self) -> bool {
         self.debounce.yields || self.is_cut_off
     }
 
     /// Whether this node may be losing the VIP's network: at this moment another node reaches a
     /// machine there, and this node reaches none.
-    pub(super) fn is_in_doubt(&self) -> bool {
+    pub(super) fn may_be_cut_off(&self) -> bool {
         self.debounce.is_other_better()
     }
 }

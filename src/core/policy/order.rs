@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::priority::{base_of_destination, effective_priority};
+use super::priority::{base_priority_after_move, effective_priority};
 use crate::election::Rank;
 use crate::members::BLOCKED_INTERVALS;
 use crate::model::{
@@ -60,7 +60,7 @@ impl ShareRank {
         }
     }
 
-    pub(crate) fn of(vip: &VipAdvertisement) -> Self {
+    pub(crate) fn from_advertisement(vip: &VipAdvertisement) -> Self {
         Self::new(vip.failed_checks, vip.is_full)
     }
 }
@@ -122,19 +122,21 @@ impl<'a> NodeOrder<'a> {
     /// The node that would take over needs the holder's configuration file, and no fault and no
     /// failed tracked check that the holder doesn't have. Path checks that failed during that
     /// node's last hold don't count against it.
-    pub fn would_serve(&self, vip: VipId, without: &[MemberId]) -> Result<(), Shortage> {
-        let next = self.next(vip, without)?;
+    pub fn check_served_without(&self, vip: VipId, without: &[MemberId]) -> Result<(), Shortage> {
+        let next = self.next_holder_or_shortage(vip, without)?;
         let Some(holder) = self.holder(vip) else {
             return Ok(());
         };
         let fitness = next.vip.fitness;
         // With `active = "all"`, the clients go to the nodes with a share, whichever holds the VIP.
-        let serving = || self.eligible(vip).filter(|node| node.vip.serves);
+        let serving = || self.eligible_nodes(vip).filter(|node| node.vip.serves);
         // Being full is no fault and moves no VIP, but such a node can't take further clients.
         let is_worse = fitness.has_extra_fault
             || fitness.has_extra_failed_check
             || next.vip.is_full && !holder.vip.is_full;
-        let is_better = |node: Eligible<'_>| ShareRank::of(node.vip) > ShareRank::of(next.vip);
+        let is_better = |node: Eligible<'_>| {
+            ShareRank::from_advertisement(node.vip) > ShareRank::from_advertisement(next.vip)
+        };
         if next.node.config != holder.node.config {
             Err(Shortage::OtherFile)
         } else if serving().any(|node| !without.contains(&node.id)) {
@@ -148,16 +150,22 @@ impl<'a> NodeOrder<'a> {
 
     /// The node that would hold the VIP if those in `without` were switched off.
     pub fn next_holder(&self, vip: VipId, without: &[MemberId]) -> Option<MemberId> {
-        self.next(vip, without).ok().map(|node| node.id)
+        self.next_holder_or_shortage(vip, without)
+            .ok()
+            .map(|node| node.id)
     }
 
-    fn next(&self, vip: VipId, without: &[MemberId]) -> Result<Eligible<'_>, Shortage> {
+    fn next_holder_or_shortage(
+        &self,
+        vip: VipId,
+        without: &[MemberId],
+    ) -> Result<Eligible<'_>, Shortage> {
         let remaining = || {
-            self.eligible(vip)
+            self.eligible_nodes(vip)
                 .filter(|node| !without.contains(&node.id))
         };
         remaining().next().ok_or(Shortage::NoEligibleNode)?;
-        let is_electable = |node: &Eligible<'_>| self.has_votes(*node, without);
+        let is_electable = |node: &Eligible<'_>| self.would_get_majority(*node, without);
         let holder = remaining().find(|node| node.vip.state == VipState::Active);
         let best = || {
             remaining()
@@ -169,21 +177,24 @@ impl<'a> NodeOrder<'a> {
     }
 
     fn holder(&self, vip: VipId) -> Option<Eligible<'_>> {
-        self.eligible(vip)
+        self.eligible_nodes(vip)
             .find(|node| node.vip.state == VipState::Active)
     }
 
     /// Checks that the node `to` would have the highest rank for the VIP after an operator's `move`
     /// to it, and that its ports have been checked. The error is the reason to refuse the move.
     pub fn check_move(&self, vip: VipId, to: MemberId) -> Result<(), MoveRefusal> {
-        let destination = self.eligible(vip).find(|node| node.id == to);
+        let destination = self.eligible_nodes(vip).find(|node| node.id == to);
         let destination = destination.ok_or(MoveRefusal::NotEligible)?;
-        let advertised = self.nodes.values().filter_map(|node| entry(node, vip));
+        let advertised = self
+            .nodes
+            .values()
+            .filter_map(|node| advertised_vip(node, vip));
         let configured = self.vips.get(&vip).map(|vip| vip.highest_priority);
         let bases = advertised
             .map(|vip| vip.fitness.base_priority)
             .chain(configured);
-        let top_base = base_of_destination(destination.vip.fitness.base_priority, bases);
+        let top_base = base_priority_after_move(destination.vip.fitness.base_priority, bases);
         let holder = self.holder(vip);
         let rank_after_move = |node: &Eligible<'_>| {
             let fitness = node.vip.fitness;
@@ -191,7 +202,7 @@ impl<'a> NodeOrder<'a> {
             let (base, faults) = if node.id == to {
                 (top_base, fitness.faults)
             } else {
-                (fitness.base_priority, fitness.all_faults())
+                (fitness.base_priority, fitness.total_fault_count())
             };
             let rank = Rank {
                 faults: Reverse(faults),
@@ -201,11 +212,11 @@ impl<'a> NodeOrder<'a> {
                 ..node.rank
             };
             holder.map_or(rank, |holder| {
-                rank.beside_holder(holder.rank, fitness.has_extra_failed_check)
+                rank.for_comparison_with_holder(holder.rank, fitness.has_extra_failed_check)
             })
         };
         let first = self
-            .eligible(vip)
+            .eligible_nodes(vip)
             .max_by_key(rank_after_move)
             .unwrap_or(destination);
         if rank_after_move(&first).faults > rank_after_move(&destination).faults {
@@ -221,18 +232,18 @@ impl<'a> NodeOrder<'a> {
 
     /// The VIP's single points of failure: each node without which the VIP would not be served as
     /// well as now, with the reason. Empty if the VIP isn't served even with all nodes.
-    pub fn needed_nodes(&self, vip: VipId) -> BTreeMap<MemberId, Shortage> {
-        if self.would_serve(vip, &[]).is_err() {
+    pub fn single_points_of_failure(&self, vip: VipId) -> BTreeMap<MemberId, Shortage> {
+        if self.check_served_without(vip, &[]).is_err() {
             return BTreeMap::new();
         }
-        let shortage = |id: &MemberId| Some((*id, self.would_serve(vip, &[*id]).err()?));
+        let shortage = |id: &MemberId| Some((*id, self.check_served_without(vip, &[*id]).err()?));
         self.nodes.keys().filter_map(shortage).collect()
     }
 
     /// Whether a node outside `without` is starting, doesn't vote yet, or still advertises a drain.
     /// A VIP that has no successor now may then get one without an operator's action.
     pub fn has_starting_node(&self, without: &[MemberId]) -> bool {
-        self.remaining(without).any(|node| {
+        self.remaining_nodes(without).any(|node| {
             let waits_to_vote = !node.voters.ids().is_empty() && !node.can_vote;
             waits_to_vote
                 || node
@@ -245,7 +256,7 @@ impl<'a> NodeOrder<'a> {
     /// Whether a backup outside `without` still waits for the path checks of its ports, so that it
     /// may yet turn out to be worse than the holder.
     pub fn has_unchecked_node(&self, without: &[MemberId]) -> bool {
-        self.remaining(without)
+        self.remaining_nodes(without)
             .flat_map(|node| &node.vips)
             .any(|vip| {
                 vip.state == VipState::Backup
@@ -253,17 +264,17 @@ impl<'a> NodeOrder<'a> {
             })
     }
 
-    fn remaining(&self, without: &[MemberId]) -> impl Iterator<Item = &Advertisement> {
+    fn remaining_nodes(&self, without: &[MemberId]) -> impl Iterator<Item = &Advertisement> {
         self.nodes
             .iter()
             .filter(|(id, _)| !without.contains(id))
             .map(|(_, node)| node)
     }
 
-    fn eligible(&self, vip: VipId) -> impl Iterator<Item = Eligible<'_>> {
+    fn eligible_nodes(&self, vip: VipId) -> impl Iterator<Item = Eligible<'_>> {
         self.nodes.iter().filter_map(move |(&id, node)| {
-            let vip = entry(node, vip)?;
-            let rank = Rank::advertised(vip, *self.addresses.get(&id)?);
+            let vip = advertised_vip(node, vip)?;
+            let rank = Rank::from_advertisement(vip, *self.addresses.get(&id)?);
             // A resignation makes a node look ineligible until its next advertisement, but names no cause.
             if vip.state == VipState::Initialize && vip.ineligibility.is_some() {
                 return None;
@@ -277,7 +288,7 @@ impl<'a> NodeOrder<'a> {
         })
     }
 
-    fn has_votes(&self, candidate: Eligible<'_>, without: &[MemberId]) -> bool {
+    fn would_get_majority(&self, candidate: Eligible<'_>, without: &[MemberId]) -> bool {
         self.voters.get(&candidate.id).is_none_or(|voters| {
             let remaining = voters.iter().filter(|id| !without.contains(id));
             candidate.node.voters.would_elect(
@@ -288,7 +299,7 @@ impl<'a> NodeOrder<'a> {
     }
 }
 
-fn entry(node: &Advertisement, vip: VipId) -> Option<&VipAdvertisement> {
+fn advertised_vip(node: &Advertisement, vip: VipId) -> Option<&VipAdvertisement> {
     let position = node.vips.binary_search_by_key(&vip, |entry| entry.vip);
     node.vips.get(position.ok()?)
 }
@@ -296,7 +307,7 @@ fn entry(node: &Advertisement, vip: VipId) -> Option<&VipAdvertisement> {
 /// Why the eligible backup `id` doesn't hold a VIP: the first criterion of the rank (faults,
 /// configuration, priority) in which it loses against the holder, or else what the hand-over waits
 /// for. The number is the remaining seconds of that wait, or 0.
-pub(crate) fn reason_of(
+pub(crate) fn why_not_holder(
     id: MemberId,
     vip: &VipAdvertisement,
     holder: &VipAdvertisement,
@@ -307,9 +318,10 @@ pub(crate) fn reason_of(
         return (refusal.reason, refusal.seconds);
     }
     // The address only breaks ties between backups.
-    let [own, theirs] = [vip, holder].map(|vip| Rank::advertised(vip, IpAddr::from([0; 4])));
-    let counted = own.beside_holder(theirs, vip.fitness.has_extra_failed_check);
-    let reason = match counted.compare_merit(theirs) {
+    let [own, theirs] =
+        [vip, holder].map(|vip| Rank::from_advertisement(vip, IpAddr::from([0; 4])));
+    let counted = own.for_comparison_with_holder(theirs, vip.fitness.has_extra_failed_check);
+    let reason = match counted.compare_without_tie_breakers(theirs) {
         // The node has fewer faults, but they don't count.
         Ordering::Less | Ordering::Equal if counted != own => Reason::CheckFailed,
         Ordering::Less if theirs.has_fewer_faults_than(counted) => Reason::MoreFaults,
@@ -375,7 +387,7 @@ mod tests {
         change(&mut nodes);
         let nodes = ids.into_iter().zip(nodes).collect();
         let order = NodeOrder::new(nodes, addresses.into(), std::iter::empty());
-        order.would_serve(VIP, &[ids[HOLDER]])
+        order.check_served_without(VIP, &[ids[HOLDER]])
     }
 
     #[test]

@@ -94,51 +94,51 @@ impl PathPolicy {
     /// Reads the members' path checks, updates the record of this node's failed ports, and returns
     /// this node's results for the VIP's ports and listeners. `term` is the number of this node's
     /// hold of the VIP; `None` on a backup.
-    pub(super) fn measure(
+    pub(super) fn measure_ports(
         &mut self,
         vip: &VipSettings,
         indicators: &VipIndicators,
         term: Option<u32>,
         context: &Context<'_>,
     ) -> Vec<Sample> {
-        self.end_marks_after_repair(indicators, context);
+        self.clear_marks_after_repair(indicators, context);
         let is_holder = term.is_some();
         if is_holder && self.program_start.update(indicators, context) {
             // The failed checks are from before the program listened, so the grace begins again.
             self.reachability = Reachability::NoFailure;
         }
-        self.read_checks(vip.id, term, context);
-        self.learn_bindings(vip.id, indicators, is_holder, context);
+        self.update_reachability(vip.id, term, context);
+        self.record_ports_bound_to_vip(vip.id, indicators, is_holder, context);
         if is_holder {
             self.mark_failing_ports(vip, indicators, context);
-            self.samples_of_holder(vip, indicators, context)
+            self.measure_ports_as_holder(vip, indicators, context)
         } else {
-            self.samples_of_backup(vip, indicators, context)
+            self.measure_ports_as_backup(vip, indicators, context)
         }
     }
 
-    fn samples_of_holder(
+    fn measure_ports_as_holder(
         &self,
         vip: &VipSettings,
         indicators: &VipIndicators,
         context: &Context<'_>,
     ) -> Vec<Sample> {
-        let grace = self.grace(indicators);
+        let grace = self.grace_period(indicators);
         let mut samples = Vec::new();
         for port in &indicators.ports {
-            let state = PortState::own(port, context);
+            let state = PortState::on_this_node(port, context);
             if port.is_local() {
-                samples.push(ports::listener_sample(port, state, true, grace));
+                samples.push(ports::measure_listener(port, state, true, grace));
             }
             if port.has_path_checks() {
                 let through_vip = self.result_through_vip(port, indicators, context);
-                samples.push(ports::port_sample(port, state, through_vip, vip, context));
+                samples.push(ports::measure_port(port, state, through_vip, vip, context));
             }
         }
         samples
     }
 
-    fn samples_of_backup(
+    fn measure_ports_as_backup(
         &self,
         vip: &VipSettings,
         indicators: &VipIndicators,
@@ -146,14 +146,14 @@ impl PathPolicy {
     ) -> Vec<Sample> {
         let mut samples = Vec::new();
         for port in &indicators.ports {
-            let state = PortState::own(port, context);
+            let state = PortState::on_this_node(port, context);
             if port.is_local() {
                 let is_expected = self.expects_listener_on_backup(port, vip, indicators);
-                samples.push(ports::listener_sample(port, state, is_expected, GRACE));
+                samples.push(ports::measure_listener(port, state, is_expected, GRACE));
             }
             if port.has_path_checks() {
                 let through_vip = ThroughVip::NotChecked;
-                samples.push(ports::port_sample(port, state, through_vip, vip, context));
+                samples.push(ports::measure_port(port, state, through_vip, vip, context));
             }
         }
         samples
@@ -177,14 +177,14 @@ impl PathPolicy {
 
     /// Records at which ports the holder's program binds the VIP's address instead of the wildcard
     /// address.
-    fn learn_bindings(
+    fn record_ports_bound_to_vip(
         &mut self,
         vip: VipId,
         indicators: &VipIndicators,
         is_holder: bool,
         context: &Context<'_>,
     ) {
-        let listeners = match election::holder(context.members, vip, context.now) {
+        let listeners = match election::best_living_holder(context.members, vip, context.now) {
             Some(holder) => &holder.member.advertisement().extension.listeners,
             None if is_holder => &context.node.paths.host.listeners,
             None => return,
@@ -206,11 +206,13 @@ impl PathPolicy {
 
     /// Derives from the path checks of all nodes whether this node is reachable through the VIP.
     /// `term` is the number of this node's hold of the VIP; `None` on a backup.
-    fn read_checks(&mut self, vip: VipId, term: Option<u32>, context: &Context<'_>) {
+    fn update_reachability(&mut self, vip: VipId, term: Option<u32>, context: &Context<'_>) {
         let Context {
             now, me, members, ..
         } = *context;
-        if members.has_answered(vip) || self.view.is_some_and(|view| view.has_open_port) {
+        if members.has_path_check_ever_passed(vip)
+            || self.view.is_some_and(|view| view.has_open_port)
+        {
             self.has_answered = true;
         }
         let Some(term) = term else {
@@ -218,14 +220,14 @@ impl PathPolicy {
             return;
         };
         let hold = Holder { member: me, term };
-        let verdict = members.path_verdict(vip, hold, now);
+        let verdict = members.combined_path_check_result(vip, hold, now);
         if verdict == Verdict::Up {
             self.has_passed = true;
         }
         let fails_since = self.reachability.fails_since().unwrap_or(now);
         self.reachability = if verdict != Verdict::Down {
             Reachability::NoFailure
-        } else if self.may_serve(vip, hold, context) {
+        } else if self.may_any_port_serve(vip, hold, context) {
             Reachability::Failing { since: fails_since }
         } else {
             let since = self.reachability.silent_since().unwrap_or(now);
@@ -235,14 +237,14 @@ impl PathPolicy {
 
     /// Whether any node's path checks of the holder `hold` find a port that may serve clients: one
     /// that answers, is full, or has clients.
-    fn may_serve(&self, vip: VipId, hold: Holder, context: &Context<'_>) -> bool {
+    fn may_any_port_serve(&self, vip: VipId, hold: Holder, context: &Context<'_>) -> bool {
         if self
-            .result_of(Some(hold))
+            .own_check_result_for(Some(hold))
             .is_some_and(|view| view.may_serve)
         {
             return true;
         }
-        context.members.advertising(vip).any(|other| {
+        context.members.advertising_vip(vip).any(|other| {
             other.vip.reported_holder == Some(hold)
                 && other.vip.path_may_serve
                 && other.member.is_responsive(context.now)
@@ -259,7 +261,7 @@ impl PathPolicy {
         let Some(since) = self.reachability.fails_since() else {
             return ThroughVip::Works;
         };
-        if context.now < since + self.grace(indicators) {
+        if context.now < since + self.grace_period(indicators) {
             return ThroughVip::Works;
         }
         let is_listed = |port: &Port| context.node.paths.fails_without_clients(port.id);
@@ -268,7 +270,7 @@ impl PathPolicy {
         }
         // Advertisements list only the first failed checks, perhaps none of this VIP. If no port
         // answers, this one fails, too.
-        if self.is_silent() && !indicators.ports.iter().any(is_listed) {
+        if self.answers_no_path_check() && !indicators.ports.iter().any(is_listed) {
             return ThroughVip::Fails;
         }
         ThroughVip::Works
@@ -289,7 +291,7 @@ impl PathPolicy {
             {
                 continue;
             }
-            let state = PortState::own(port, context);
+            let state = PortState::on_this_node(port, context);
             if !self.has_answered
                 && state.is_closed
                 && !ports::is_open_elsewhere(port, vip, context)
@@ -318,14 +320,14 @@ impl PathPolicy {
     /// Forgets the ports that failed while this node held the VIP (its marks), if something shows a
     /// repair: the fault that explained them has ended, or one of the ports or its listener has
     /// opened.
-    fn end_marks_after_repair(&mut self, indicators: &VipIndicators, context: &Context<'_>) {
+    fn clear_marks_after_repair(&mut self, indicators: &VipIndicators, context: &Context<'_>) {
         if let Some(fault) = self.explained_by
             && !context.node.results.get(fault, context.now).fails()
         {
             self.explained_by = None;
             self.marks.clear();
         }
-        if self.marks.end_if_opened(indicators, context) {
+        if self.marks.clear_if_port_opened(indicators, context) {
             // On a holder the failed checks are outdated now, so its grace begins again.
             self.reachability = Reachability::NoFailure;
         }
@@ -333,29 +335,29 @@ impl PathPolicy {
 
     /// The results of this node's path checks of the holder and term in `hold`. `None` if this node
     /// has no results for that holder and term.
-    pub(crate) fn result_of(&self, hold: Option<Holder>) -> Option<HoldResult> {
+    pub(crate) fn own_check_result_for(&self, hold: Option<Holder>) -> Option<HoldResult> {
         self.view.filter(|view| Some(view.hold) == hold)
     }
 
     /// Whether this node holds the VIP, and the path checks of each checking node find a failure.
-    pub(crate) fn is_failing(&self) -> bool {
+    pub(crate) fn fails_path_checks(&self) -> bool {
         self.reachability.fails_since().is_some()
     }
 
     /// Whether the `notify` commands should run again: the path checks of this holder fail, and no
     /// program that is still starting explains that.
     pub(crate) fn needs_repeated_notify(&self, now: Time) -> bool {
-        self.is_failing() && !self.program_start.excuses_path_checks(now)
+        self.fails_path_checks() && !self.program_start.explains_failed_path_checks(now)
     }
 
     /// Records the result of the latest `notify` commands of this VIP, or of another one of its group.
-    pub(crate) fn record_notify(&mut self, vip: VipId, has_failed: bool) {
-        self.program_start.record_command(vip, has_failed);
+    pub(crate) fn record_notify_result(&mut self, vip: VipId, has_failed: bool) {
+        self.program_start.record_notify_result(vip, has_failed);
     }
 
     /// Whether this node holds the VIP, and none of its ports answers the path checks through the
     /// VIP.
-    pub(crate) fn is_silent(&self) -> bool {
+    pub(crate) fn answers_no_path_check(&self) -> bool {
         self.reachability.silent_since().is_some()
     }
 
@@ -367,7 +369,10 @@ impl PathPolicy {
 
     /// The addresses of the ports that failed while this node held the VIP, and at which no program
     /// listens.
-    pub(crate) fn marked_listeners(&self, indicators: &VipIndicators) -> Vec<SocketAddr> {
+    pub(crate) fn marked_ports_without_listener(
+        &self,
+        indicators: &VipIndicators,
+    ) -> Vec<SocketAddr> {
         self.marks.missing_listeners(indicators)
     }
 
@@ -388,7 +393,7 @@ impl PathPolicy {
         indicators: &VipIndicators,
         context: &Context<'_>,
     ) {
-        self.program_start = ProgramStart::begin(indicators, context);
+        self.program_start = ProgramStart::at_start_of_hold(indicators, context);
         self.tried_by = tried_by;
         self.marks.clear();
         self.explained_by = None;
@@ -405,7 +410,7 @@ impl PathPolicy {
 
     /// How long the ports of this holder have to fail the path checks before that counts against
     /// it. The time is longer if a `notify` command or a router has to act before clients arrive.
-    pub(super) fn grace(&self, indicators: &VipIndicators) -> Duration {
+    pub(super) fn grace_period(&self, indicators: &VipIndicators) -> Duration {
         if !indicators.moves_externally {
             GRACE
         } else if self.program_start.is_starting() {
@@ -424,7 +429,7 @@ impl PathPolicy {
         match self.reachability {
             Reachability::NoFailure => None,
             Reachability::Failing { since } | Reachability::Silent { since, .. } => {
-                Some(since + self.grace(indicators))
+                Some(since + self.grace_period(indicators))
             }
         }
     }
@@ -440,12 +445,12 @@ impl PathPolicy {
         let Some(since) = self.reachability.silent_since() else {
             return false;
         };
-        if !self.is_marked() || now < since + self.grace(indicators) {
+        if !self.is_marked() || now < since + self.grace_period(indicators) {
             return false;
         }
         // A client from before the failure shows nothing, and neither does one from long ago.
         let counts_from = (since - CHECK_TIME).max(now - CLIENT_TIME);
-        let last_served = node.paths.last_served(&indicators.addresses);
+        let last_served = node.paths.last_client_served_at(&indicators.addresses);
         last_served.is_none_or(|at| at <= counts_from)
     }
 }

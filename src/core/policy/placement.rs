@@ -5,7 +5,7 @@
 //! node matters: the node with the most gives one at a time to the node with the fewest, until the
 //! numbers differ by at most one.
 
-use super::candidate::{Candidate, position};
+use super::candidate::{Candidate, rendezvous_position};
 use super::standings::Lead;
 use crate::election::Election;
 use crate::members::Member;
@@ -34,7 +34,7 @@ struct Share {
 ///
 /// Only the member that holds the most gives, so that a new member doesn't receive VIPs from all
 /// others at once. Members that keep all their VIPs don't count for that.
-fn receiver(giver: Share, others: &[Share]) -> Option<MemberId> {
+fn choose_receiver(giver: Share, others: &[Share]) -> Option<MemberId> {
     let order = |share: &Share| (share.held, share.member);
     let has_most = others
         .iter()
@@ -48,7 +48,10 @@ fn receiver(giver: Share, others: &[Share]) -> Option<MemberId> {
 
 /// Which of the VIPs with `placement = "spread"` this node should give to which member, so that
 /// nodes of equal priority hold equally many. `None` if no move is due.
-pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(VipId, MemberId)> {
+pub(crate) fn next_rebalancing_move(
+    vips: &[Spread<'_>],
+    context: &Context<'_>,
+) -> Option<(VipId, MemberId)> {
     let Context {
         now,
         me,
@@ -57,15 +60,15 @@ pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(V
     } = *context;
     let held: Vec<&Candidate> = vips
         .iter()
-        .filter(|vip| vip.election.hold().is_some())
+        .filter(|vip| vip.election.hold_start_and_end().is_some())
         .map(|vip| vip.candidate)
         .collect();
     let is_releasing = vips
         .iter()
-        .filter(|vip| vip.election.public_state() == VipState::Active)
+        .filter(|vip| vip.election.vrrp_state() == VipState::Active)
         .count()
         > held.len();
-    let released_lately = node.rebalances_from().is_some_and(|at| now < at);
+    let released_lately = node.earliest_rebalance_time().is_some_and(|at| now < at);
     if held.len() < 2 || is_releasing || released_lately {
         return None;
     }
@@ -78,7 +81,7 @@ pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(V
     let share_of = |(id, member): (MemberId, &Member)| {
         let theirs = || {
             vips.iter()
-                .filter(|vip| has_or_claims(member, vip.candidate.settings.id))
+                .filter(|vip| holds_or_claims(member, vip.candidate.settings.id))
         };
         let keeps_all = theirs().all(|vip| vip.candidate.moved_to == Some(id));
         Share {
@@ -92,39 +95,41 @@ pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(V
     held.iter().find_map(|vip| {
         let equal = all
             .iter()
-            .filter(|share| vip.lead(share.member) == Lead::Equal);
+            .filter(|share| vip.lead_of(share.member) == Lead::Equal);
         let shares = equal.map(|share| Share {
             preempts: can_move_to(vip, share.member, context),
             ..*share
         });
-        let target = receiver(giver, &shares.collect::<Vec<_>>())?;
+        let target = choose_receiver(giver, &shares.collect::<Vec<_>>())?;
         // Of all VIPs that can move to the target, choose the one whose own order of nodes ranks
         // the target highest.
         let movable = held.iter().filter(|vip| can_move_to(vip, target, context));
         Some((
             movable
                 .map(|vip| vip.settings.id)
-                .max_by_key(|vip| position(*vip, target))?,
+                .max_by_key(|vip| rendezvous_position(*vip, target))?,
             target,
         ))
     })
 }
 
-fn has_or_claims(member: &Member, vip: VipId) -> bool {
+fn holds_or_claims(member: &Member, vip: VipId) -> bool {
     member
-        .advertised(vip)
+        .advertised_vip_entry(vip)
         .is_some_and(|vip| vip.state == VipState::Active || vip.claims)
 }
 
 /// Whether this holder may give `vip` to `target`, a node of equal rank, now. Such a move has the
 /// conditions and delays of a failback.
 fn can_move_to(vip: &Candidate, target: MemberId, context: &Context<'_>) -> bool {
-    let other = context.members.advertising_of(target, vip.settings.id);
+    let other = context
+        .members
+        .member_with_vip_entry(target, vip.settings.id);
     other.is_some_and(|other| {
-        vip.lead(target) == Lead::Equal
+        vip.lead_of(target) == Lead::Equal
             && other.vip.fitness.not_ready.is_none()
-            && vip.may_return_to(&other, context)
-            && vip.delay_of_return(&other, context.now).is_none()
+            && vip.may_fail_back_to(&other, context)
+            && vip.failback_delay(&other, context.now).is_none()
     })
 }
 
@@ -137,7 +142,7 @@ mod tests {
     use super::*;
 
     fn first(vip: u64, members: &BTreeSet<u64>) -> u64 {
-        let by_position = |id: &u64| position(VipId(vip), MemberId(*id));
+        let by_position = |id: &u64| rendezvous_position(VipId(vip), MemberId(*id));
         members
             .iter()
             .copied()
@@ -164,7 +169,7 @@ mod tests {
             let all = shares(holders, members);
             let next_move = all.iter().find_map(|me| {
                 let others: Vec<Share> = all.iter().copied().filter(|other| other != me).collect();
-                Some((me.member, receiver(*me, &others)?))
+                Some((me.member, choose_receiver(*me, &others)?))
             });
             let Some((from, to)) = next_move else {
                 return moved;
@@ -200,12 +205,15 @@ mod tests {
         };
         let me = share(2, 3, true);
         assert_eq!(
-            receiver(me, &[share(1, 0, false), share(3, 1, true)]),
+            choose_receiver(me, &[share(1, 0, false), share(3, 1, true)]),
             Some(MemberId(3))
         );
-        assert_eq!(receiver(me, &[share(1, 0, false), share(3, 2, true)]), None);
         assert_eq!(
-            receiver(me, &[share(1, 4, false), share(3, 0, true)]),
+            choose_receiver(me, &[share(1, 0, false), share(3, 2, true)]),
+            None
+        );
+        assert_eq!(
+            choose_receiver(me, &[share(1, 4, false), share(3, 0, true)]),
             None,
             "another member holds more"
         );
@@ -214,7 +222,7 @@ mod tests {
             ..share(1, 4, false)
         };
         assert_eq!(
-            receiver(me, &[keeps_all, share(3, 0, true)]),
+            choose_receiver(me, &[keeps_all, share(3, 0, true)]),
             Some(MemberId(3))
         );
     }

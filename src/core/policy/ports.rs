@@ -28,12 +28,16 @@ pub(super) struct PortState {
 
 impl PortState {
     /// Whether `port` is blocked by the firewall or lacks a listening program on this node.
-    pub(super) fn own(port: &Port, context: &Context<'_>) -> Self {
+    pub(super) fn on_this_node(port: &Port, context: &Context<'_>) -> Self {
         let paths = &context.node.paths;
-        Self::of(port, &paths.abilities, &paths.host.listeners)
+        Self::from_checks_and_listeners(port, &paths.abilities, &paths.host.listeners)
     }
 
-    fn of(port: &Port, abilities: &Abilities, listeners: &Listeners) -> Self {
+    fn from_checks_and_listeners(
+        port: &Port,
+        abilities: &Abilities,
+        listeners: &Listeners,
+    ) -> Self {
         let listener = listeners.state_at(port.address);
         let is_closed = match listener {
             // A full accept queue excuses the path checks of its address and port.
@@ -67,7 +71,7 @@ pub(super) enum ThroughVip {
 /// The present result of the test whether a program listens at `port`. `is_expected` is false on a
 /// backup whose program may run only on the holder. A missing listener is then unknown instead of
 /// failed.
-pub(super) fn listener_sample(
+pub(super) fn measure_listener(
     port: &Port,
     state: PortState,
     is_expected: bool,
@@ -81,12 +85,12 @@ pub(super) fn listener_sample(
         None
     };
     let indicator = Indicator::Listener(port.address);
-    Sample::continuous(indicator, passes, grace.max(SETTLING_TIME))
+    Sample::from_continuous_state(indicator, passes, grace.max(SETTLING_TIME))
 }
 
 /// The present result of the test whether this node's firewall lets clients reach `port`. A closed
 /// port counts as failed only if it is open on another node.
-pub(super) fn port_sample(
+pub(super) fn measure_port(
     port: &Port,
     state: PortState,
     through_vip: ThroughVip,
@@ -113,7 +117,7 @@ pub(super) fn port_sample(
         GRACE
     };
     let indicator = Indicator::Port(port.service, port.address);
-    let mut sample = Sample::continuous(indicator, passes, settling_time);
+    let mut sample = Sample::from_continuous_state(indicator, passes, settling_time);
     if !state.is_closed && context.node.paths.abilities.awaits_check {
         // A new firewall may have closed the port on all nodes. So an open port is confirmed only
         // after this node has been checked again.
@@ -132,6 +136,8 @@ pub(super) fn is_open_elsewhere(port: &Port, vip: &VipSettings, context: &Contex
         let is_checked = theirs.abilities.closed_ports.is_some();
         // The check of a full port shows nothing about the firewall.
         let is_full = listeners.state_at(port.address) == Some(ListenerState::Full);
-        is_checked && !is_full && !PortState::of(port, &theirs.abilities, listeners).is_closed
+        is_checked
+            && !is_full
+            && !PortState::from_checks_and_listeners(port, &theirs.abilities, listeners).is_closed
     })
 }

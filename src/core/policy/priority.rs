@@ -40,13 +40,20 @@ impl Contribution {
 
 /// The present effect of a tracked service or check on this node: points for its priority, or
 /// ineligibility.
-pub(crate) fn contribution(tracked: Tracked, weight: Weight, services: &Services) -> Contribution {
+pub(crate) fn current_contribution(
+    tracked: Tracked,
+    weight: Weight,
+    services: &Services,
+) -> Contribution {
     // A service or check that a reload has added is neutral until its first result. Otherwise the
     // reload would make all nodes ineligible at once.
     if services.awaits_first_result(tracked) {
         Contribution::Points(0)
     } else {
-        weight.apply_in_part(services.result(tracked), services.reach(tracked))
+        weight.contribution_with_lost_backends(
+            services.tracked_result(tracked),
+            services.backend_reach(tracked),
+        )
     }
 }
 
@@ -58,7 +65,7 @@ pub(super) fn effective_priority(base: u8, points: i32) -> u8 {
 /// The base priority that a node gets when an operator moves a VIP to it: the highest of its `own`
 /// and those of `all` nodes. Another node's 255 counts as 254, because only an address owner has
 /// 255.
-pub(super) fn base_of_destination(own: u8, all: impl Iterator<Item = u8>) -> u8 {
+pub(super) fn base_priority_after_move(own: u8, all: impl Iterator<Item = u8>) -> u8 {
     all.map(|base| base.min(ADDRESS_OWNER - 1))
         .fold(own, u8::max)
 }
@@ -93,26 +100,30 @@ impl Weight {
     /// priority or makes the node ineligible.
     pub(super) fn is_failure(self, result: CheckResult) -> bool {
         match result.number {
-            Some(number) => self.multiplied_by(number) < Contribution::Points(0),
+            Some(number) => self.contribution_for_file_number(number) < Contribution::Points(0),
             None => result.verdict.is_up() != Some(!self.reverse),
         }
     }
 
     /// The effect on a node's priority or eligibility of a service or check that is tracked with
     /// this weight and has this result. Backends that only this node has lost are ignored.
-    pub fn apply(self, result: CheckResult) -> Contribution {
+    pub fn contribution_for_result(self, result: CheckResult) -> Contribution {
         result.number.map_or_else(
             || self.contribution(result.verdict.is_up()),
-            |number| self.multiplied_by(number),
+            |number| self.contribution_for_file_number(number),
         )
     }
 
     /// The effect of a tracked service on the priority of a node that may reach only some of its
     /// backends. Each backend that `reach` counts as lost costs its part of the weight, rounded in
     /// the node's favour.
-    pub fn apply_in_part(self, result: CheckResult, reach: Reach) -> Contribution {
-        let whole = self.apply(result);
-        if reach.lost == 0 || !self.counts_in_part(result) {
+    pub fn contribution_with_lost_backends(
+        self,
+        result: CheckResult,
+        reach: Reach,
+    ) -> Contribution {
+        let whole = self.contribution_for_result(result);
+        if reach.lost == 0 || !self.is_reduced_by_lost_backends(result) {
             return whole;
         }
         let cost = u32::from(self.weight.unsigned_abs()) * reach.lost / reach.total;
@@ -122,18 +133,18 @@ impl Weight {
     /// Whether backends that are down on only this node reduce the points of a service that is
     /// tracked with this weight and has this result. They don't with weight 0 or `reverse`, or if
     /// the service has failed and so costs the whole weight already.
-    pub fn counts_in_part(self, result: CheckResult) -> bool {
+    pub fn is_reduced_by_lost_backends(self, result: CheckResult) -> bool {
         self.weight != 0 && !self.reverse && !self.is_failure(result)
     }
 
     /// The effect on the priority of a tracked file that contains `number`: the number times the
     /// weight, as with keepalived's `track_file`. A product of -254 or less makes the node
     /// ineligible.
-    pub fn multiplied_by(self, number: i16) -> Contribution {
+    pub fn contribution_for_file_number(self, number: i16) -> Contribution {
         if self.weight == 0 {
             return self.contribution(Some(number == 0));
         }
-        match i32::from(number) * self.signed() {
+        match i32::from(number) * self.signed_points() {
             ..=-254 => Contribution::Ineligible,
             points => Contribution::Points(points.min(253)),
         }
@@ -145,14 +156,14 @@ impl Weight {
         // A positive weight counts while healthy, a negative one while not.
         match (self.weight, healthy) {
             (0, _) if healthy != Some(!self.reverse) => Contribution::Ineligible,
-            (1.., Some(true)) | (..0, Some(false)) => Contribution::Points(self.signed()),
+            (1.., Some(true)) | (..0, Some(false)) => Contribution::Points(self.signed_points()),
             _ => Contribution::Points(0),
         }
     }
 
     /// The points that this weight adds to the priority while it applies: the weight, negated with
     /// `reverse`.
-    fn signed(self) -> i32 {
+    fn signed_points(self) -> i32 {
         let weight = i32::from(self.weight);
         if self.reverse { -weight } else { weight }
     }
@@ -213,7 +224,8 @@ mod tests {
             (20, true, false, 3, 4, Points(0)),
         ] {
             let weight = Weight { weight, reverse };
-            let found = weight.apply_in_part(Some(is_healthy).into(), Reach { total, lost });
+            let found = weight
+                .contribution_with_lost_backends(Some(is_healthy).into(), Reach { total, lost });
             assert_eq!(found, expected, "{weight:?} {is_healthy} {lost} {total}");
         }
     }

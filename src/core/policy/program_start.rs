@@ -36,10 +36,10 @@ pub(super) struct ProgramStart {
 impl ProgramStart {
     /// The state when this node has just got the VIP: it waits for a program at each of the
     /// `local_ports` that has no listener. Without `notify` it waits for none.
-    pub(super) fn begin(indicators: &VipIndicators, context: &Context<'_>) -> Self {
+    pub(super) fn at_start_of_hold(indicators: &VipIndicators, context: &Context<'_>) -> Self {
         let mut start = Self::default();
         for port in &indicators.ports {
-            if indicators.has_notify && PortState::own(port, context).lacks_listener {
+            if indicators.has_notify && PortState::on_this_node(port, context).lacks_listener {
                 start.awaited.insert(port.address);
             }
         }
@@ -52,7 +52,9 @@ impl ProgramStart {
         let before = std::mem::take(&mut self.awaited);
         self.has_other_failure = false;
         for port in &indicators.ports {
-            if before.contains(&port.address) && PortState::own(port, context).lacks_listener {
+            if before.contains(&port.address)
+                && PortState::on_this_node(port, context).lacks_listener
+            {
                 self.awaited.insert(port.address);
             } else if context.node.paths.fails_without_clients(port.id) {
                 self.has_other_failure = true;
@@ -65,7 +67,7 @@ impl ProgramStart {
         has_opened
     }
 
-    pub(super) fn record_command(&mut self, vip: VipId, has_failed: bool) {
+    pub(super) fn record_notify_result(&mut self, vip: VipId, has_failed: bool) {
         if has_failed {
             self.failed_commands.insert(vip);
         } else {
@@ -81,7 +83,7 @@ impl ProgramStart {
 
     /// Whether a program is still starting or has only just begun to listen. Failed path checks are
     /// then no reason to repeat a `notify` command that has succeeded.
-    pub(super) fn excuses_path_checks(&self, now: Time) -> bool {
+    pub(super) fn explains_failed_path_checks(&self, now: Time) -> bool {
         self.is_starting() || now < self.checks_outdated_until
     }
 }

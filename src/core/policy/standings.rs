@@ -44,14 +44,18 @@ pub(crate) struct DelayedReturn {
 impl Candidate {
     /// Stores for each other eligible node whether it is better than this holder, and since when
     /// the result has been the same. A backup stores nothing.
-    pub(super) fn update_standings(&mut self, is_holding: bool, context: &Context<'_>) {
+    pub(super) fn compare_candidates_with_holder(
+        &mut self,
+        is_holding: bool,
+        context: &Context<'_>,
+    ) {
         let Context { now, members, .. } = *context;
         let before = std::mem::take(&mut self.standings);
         if !is_holding {
             return;
         }
         for other in members.eligible(self.settings.id, now) {
-            let lead = self.find_lead(&other, context);
+            let lead = self.compare_rank_with(&other, context);
             let since = match before.get(&other.id) {
                 Some(standing) if standing.lead == lead => standing.since,
                 _ => now,
@@ -63,17 +67,18 @@ impl Candidate {
     /// Finds whether `other` is better than this holder, equal or worse. The faults that both have
     /// don't count. A failure of the holder counts only when both nodes have confirmed their
     /// different results.
-    fn find_lead(&self, other: &Advertising<'_>, context: &Context<'_>) -> Lead {
-        let comparison = self.compare(other.member, context);
+    fn compare_rank_with(&self, other: &Advertising<'_>, context: &Context<'_>) -> Lead {
+        let comparison = self.compare_with(other.member, context);
         let own = Rank {
             faults: Reverse(u8::try_from(comparison.proven_faults.len()).unwrap_or(u8::MAX)),
-            effective_priority: self.priority_with(comparison.unproven_points, context),
+            effective_priority: self
+                .priority_with_extra_points(comparison.unproven_points, context),
             ..self.rank(context)
         };
         let failure = comparison.first_proven_failure();
         let mut theirs = Rank {
             faults: Reverse(comparison.theirs.faults),
-            ..Rank::of(other)
+            ..Rank::of_member(other)
         };
         if failure.is_none() {
             // A mark prevents a return. But history never outweighs a measurement, so a mark keeps
@@ -86,7 +91,7 @@ impl Candidate {
             // An older file doesn't keep a node from replacing a holder that fails.
             theirs.has_older_file = Reverse(false);
         }
-        theirs = theirs.beside_holder(own, comparison.theirs.has_failed_check);
+        theirs = theirs.for_comparison_with_holder(own, comparison.theirs.has_failed_check);
         if self.indicators.follows_primary
             && !comparison.proven_checks.is_empty()
             && own.has_fewer_faults_than(theirs)
@@ -95,13 +100,13 @@ impl Candidate {
             // VIP on a replica.
             theirs.faults = own.faults;
         }
-        match theirs.compare_merit(own) {
+        match theirs.compare_without_tie_breakers(own) {
             Ordering::Less => Lead::Behind,
             Ordering::Equal => Lead::Equal,
             Ordering::Greater => match failure {
                 None => Lead::Ahead,
                 Some(failure) if theirs.has_fewer_faults_than(own) => {
-                    Lead::Escape(Some(failure.cause()))
+                    Lead::Escape(Some(failure.failover_cause()))
                 }
                 Some(_) => Lead::Escape(None),
             },
@@ -110,7 +115,7 @@ impl Candidate {
 
     /// Whether the member `id` is better than this holder, equal or worse, as of the last update. A
     /// member that isn't eligible counts as worse.
-    pub(super) fn lead(&self, id: MemberId) -> Lead {
+    pub(super) fn lead_of(&self, id: MemberId) -> Lead {
         match self.standings.get(&id) {
             Some(standing) => standing.lead,
             None => Lead::Behind,
@@ -119,13 +124,13 @@ impl Candidate {
 
     /// Whether an operator has, in the last 10 s, moved the VIP to the node `id`, or ended a move
     /// so that the best node gets it. Such a hand-over skips the usual delays.
-    pub(super) fn is_ordered_to(&self, id: MemberId, now: Time) -> bool {
+    pub(super) fn is_move_ordered_to(&self, id: MemberId, now: Time) -> bool {
         now < self.ordered_until && self.moved_to.is_none_or(|destination| destination == id)
     }
 
     /// Whether this holder would hand the VIP to the better candidate `other` once its delay is
     /// over. `preempt = false` on that node prevents it, and so does an older configuration file.
-    pub(super) fn may_return_to(&self, other: &Advertising<'_>, context: &Context<'_>) -> bool {
+    pub(super) fn may_fail_back_to(&self, other: &Advertising<'_>, context: &Context<'_>) -> bool {
         if !other.vip.fitness.preempts {
             // `preempt = false` stops each move for which only the priority speaks.
             return false;
@@ -135,25 +140,26 @@ impl Candidate {
             return true;
         }
         // An operator who names a node accepts its file. The end of a move names no node.
-        if self.moved_to == Some(other.id) && self.is_ordered_to(other.id, context.now) {
+        if self.moved_to == Some(other.id) && self.is_move_ordered_to(other.id, context.now) {
             return true;
         }
         // A newer file doesn't prevent a return. An older one does, and so does one of unknown age.
-        context.node.has_same_file(other.member) || context.node.has_older_file_than(other.member)
+        context.node.has_same_config(other.member)
+            || context.node.has_older_config_than(other.member)
     }
 
     /// Until when and why the failback to `other` still waits; `None` if it doesn't wait. The
     /// candidate has to be better than the holder for its `preempt_delay`, or for its back-off
     /// after repeated losses of the VIP if that is longer.
-    pub(super) fn delay_of_return(
+    pub(super) fn failback_delay(
         &self,
         other: &Advertising<'_>,
         now: Time,
     ) -> Option<DelayedReturn> {
-        if self.is_ordered_to(other.id, now) || other.vip.effective_priority == ADDRESS_OWNER {
+        if self.is_move_ordered_to(other.id, now) || other.vip.effective_priority == ADDRESS_OWNER {
             return None;
         }
-        let back_off = self.back_off.delay(other.id);
+        let back_off = self.back_off.failback_delay(other.id);
         let preempt_delay = other.vip.fitness.preempt_delay;
         let (delay, reason) = if self.settings.preempt_policy.damped && back_off > preempt_delay {
             (back_off, Reason::BackOff)
@@ -173,7 +179,7 @@ impl Candidate {
 
     /// The candidates to which this holder would fail the VIP back, but whose `preempt_delay` or
     /// back-off isn't over.
-    pub(crate) fn delayed_returns<'a>(
+    pub(crate) fn delayed_failbacks<'a>(
         &'a self,
         context: &Context<'a>,
     ) -> impl Iterator<Item = DelayedReturn> + use<'a> {
@@ -184,11 +190,13 @@ impl Candidate {
                 Lead::Equal => self.settings.preempt_policy.placement == Placement::Spread,
                 Lead::Behind | Lead::Escape(_) => false,
             };
-            let other = context.members.advertising_of(*id, self.settings.id)?;
-            if !may_get_return || !self.may_return_to(&other, &context) {
+            let other = context
+                .members
+                .member_with_vip_entry(*id, self.settings.id)?;
+            if !may_get_return || !self.may_fail_back_to(&other, &context) {
                 return None;
             }
-            self.delay_of_return(&other, context.now)
+            self.failback_delay(&other, context.now)
         })
     }
 }

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use super::{Candidate, Decision, VipIndicators, decide};
+use super::{Candidate, Decision, VipIndicators, decide_hand_over};
 use crate::event::Effects;
 use crate::model::*;
 use crate::node::NodeState;
@@ -160,7 +160,7 @@ impl Pair {
     fn configure(&mut self, change: fn(&mut VipSettings)) {
         change(&mut self.own.settings);
         let vips = [&self.own.settings].into_iter();
-        let indicators = VipIndicators::of_groups(vips, &[]).remove(&VIP).unwrap();
+        let indicators = VipIndicators::by_group(vips, &[]).remove(&VIP).unwrap();
         let all = indicators.faults.values().copied().chain([TRACKED]);
         self.node.results.set_indicators(all, self.now);
         self.own.set_indicators(indicators);
@@ -177,20 +177,21 @@ impl Pair {
             let incarnation = Incarnation::default();
             node.members
                 .record_advertisement(PEER, address, incarnation, peer, now);
-            node.update(now, effects);
+            node.update_services_and_readiness(now, effects);
             let role = OwnRole {
                 me: ME,
                 is_eligible: true,
                 is_measurable: true,
                 has_forwarded_services: false,
             };
-            node.paths.evaluate(role, &node.members, now);
+            node.paths
+                .update_advertised_results(role, &node.members, now);
             let (term, state) = if self.is_holder {
                 (Some(HOLD.term), VipState::Active)
             } else {
                 (None, VipState::Backup)
             };
-            for sample in own.measure(term, &node.context(now)) {
+            for sample in own.measure_indicators(term, &node.context(now)) {
                 node.results.record(sample, now);
             }
             node.results
@@ -237,8 +238,8 @@ impl Pair {
     fn run_check(&mut self, passes: bool) {
         let (services, effects) = (&mut self.node.services, &mut Effects::default());
         let failure = (!passes).then_some(CommandFailure::Number(1));
-        services.record_check(CHECK, failure, None, effects);
-        services.record_run(CHECK, passes, self.now, effects);
+        services.record_check_result(CHECK, failure, None, effects);
+        services.record_check_run(CHECK, passes, self.now, effects);
     }
 
     /// Only this node's gateway is silent, and that has lasted long enough for a proof.
@@ -274,7 +275,7 @@ impl Pair {
     /// The peer has these verdicts on the backends, and is steady for those that are up.
     fn peer_sees(&mut self, verdicts: [Verdict; 3]) {
         let services = &mut self.node.services;
-        services.record_views(PEER, WEB, &verdicts, &mut Effects::default());
+        services.record_member_verdicts(PEER, WEB, &verdicts, &mut Effects::default());
         let mut steady = BackendSet::default();
         for position in (0..3).filter(|position| verdicts[*position] == Verdict::Up) {
             steady.insert(WEB, position);
@@ -363,7 +364,7 @@ impl Pair {
             let file = [*file; 8];
             self.node
                 .files
-                .learn(&[FileGeneration { file, generation }]);
+                .merge_generations(&[FileGeneration { file, generation }]);
             self.peer.extension.newest_generation = generation;
         }
     }
@@ -398,11 +399,11 @@ fn a_candidate_counts_its_faults_and_weights() {
             pair.node.paths.host.without_default_route.extend([ADDRESS.ip()]);
         }, (1, 120)),
         ("no usable backend", Pair::lose_backend, (1, 120)),
-        ("a failed connect", |pair| pair.node.services.eject(BACKEND, ADDRESS, pair.now, &mut Effects::default()), (1, 120)),
+        ("a failed connect", |pair| pair.node.services.eject_after_failed_connect(BACKEND, ADDRESS, pair.now, &mut Effects::default()), (1, 120)),
         ("late is not failed", |pair| pair.node.services.record_overdue_connect(BACKEND, ADDRESS, &mut Effects::default()), (0, 120)),
         ("a connected client outweighs a failed one", |pair| {
-            pair.node.services.eject(BACKEND, ADDRESS, pair.now, &mut Effects::default());
-            pair.node.services.record_connection(BACKEND, ADDRESS, pair.now, &mut Effects::default());
+            pair.node.services.eject_after_failed_connect(BACKEND, ADDRESS, pair.now, &mut Effects::default());
+            pair.node.services.record_successful_connect(BACKEND, ADDRESS, pair.now, &mut Effects::default());
         }, (0, 120)),
         ("a tracked check changes only the priority", Pair::fail_check, (0, 100)),
         ("it is a fault where a router spreads the clients", |pair| {
@@ -431,7 +432,7 @@ fn a_lost_backend_costs_its_part_of_the_weight() {
         let target = OverrideTarget::Everywhere { backend: "first".into() };
         let stamp = Stamp { milliseconds: 1, writer: ME };
         let entry = Override { value: OverrideValue::State(AdminState::Drain), stamp, expires_unix_ms: None, expires_at: None };
-        pair.node.overrides.apply(target, entry).unwrap();
+        pair.node.overrides.insert_if_newer(target, entry).unwrap();
         pair.node.services.apply_overrides(&pair.node.overrides, pair.now, &mut Effects::default());
     }
     assert_rows(|pair| pair.own.priority(), &[
@@ -615,7 +616,7 @@ fn a_holder_is_marked_after_its_grace_until_something_shows_a_repair() {
         }, (true, true)),
         ("a program is left to start", |pair| { start_program(pair); fail(pair, 59_000); }, (false, false)),
         ("for notify_timeout", |pair| { start_program(pair); fail(pair, 60_000); }, (true, false)),
-        ("not after a failed command", |pair| { start_program(pair); pair.own.path.record_notify(VIP, true); fail(pair, 30_000); }, (true, true)),
+        ("not after a failed command", |pair| { start_program(pair); pair.own.path.record_notify_result(VIP, true); fail(pair, 30_000); }, (true, true)),
         ("the checks are older than the listener", |pair| {
             start_program(pair);
             fail(pair, 45_000);
@@ -638,7 +639,7 @@ fn an_indicator_counts_against_the_holder_only_with_a_proof() {
     }
     // The proven failure, and whether a proof is awaited.
     let read = |pair: &Pair| {
-        let comparison = pair.own.compare(pair.node.members.get(PEER).unwrap(), &pair.node.context(pair.now));
+        let comparison = pair.own.compare_with(pair.node.members.get(PEER).unwrap(), &pair.node.context(pair.now));
         (comparison.first_proven_failure(), comparison.awaits_proof())
     };
     assert_rows(read, &[
@@ -668,7 +669,7 @@ fn an_indicator_counts_against_the_holder_only_with_a_proof() {
 
 fn read_decision(pair: &Pair) -> Result<Cause, Option<Reason>> {
     let held_for = Duration::from_secs(30);
-    match decide(
+    match decide_hand_over(
         &pair.own,
         HOLD.term,
         held_for,

@@ -67,7 +67,7 @@ impl Backend {
         let has_moved = self.settings.address != settings.address;
         self.settings = settings.clone();
         if has_moved {
-            let sweep_complete = self.is_round_complete();
+            let sweep_complete = self.is_sweep_complete();
             let mut endpoint = Endpoint::new(settings);
             if self.verdict() == Verdict::Down {
                 endpoint.require_rise([]);
@@ -75,7 +75,7 @@ impl Backend {
             self.endpoints = vec![endpoint];
             self.next_endpoints.clear();
             self.lookup_failure = None;
-            self.set_round_complete(sweep_complete);
+            self.set_sweep_complete(sweep_complete);
         }
         for endpoint in self.all_endpoints() {
             endpoint.set_thresholds(settings.rise, settings.fall);
@@ -86,7 +86,7 @@ impl Backend {
         // Members send their verdicts as a list in the order of their configuration. That order may
         // differ until they have reloaded, too, so drop their verdicts.
         self.views = Views::default();
-        self.views.record(me, self.verdict());
+        self.views.set_verdict(me, self.verdict());
     }
 
     /// Replaces the endpoints by the addresses that the lookup of `name` has found. Known addresses
@@ -96,7 +96,7 @@ impl Backend {
     /// not learned its new role yet. In two cases the first result decides instead: the backend is
     /// still unchecked, or it is up and loses all its healthy addresses, so that it would be down
     /// meanwhile.
-    pub fn resolve(
+    pub fn apply_resolved_addresses(
         &mut self,
         name: &str,
         addresses: &[ResolvedAddress],
@@ -109,13 +109,13 @@ impl Backend {
             return None;
         }
         let mut new = Endpoint::new(&self.settings);
-        new.checked_in_round = self.is_round_complete();
+        new.checked_in_sweep = self.is_sweep_complete();
         if self
             .endpoints
             .iter()
             .any(|endpoint| endpoint.address().is_some())
         {
-            new.set_cold();
+            new.require_slow_start();
         }
         let stays = |old: &&Endpoint| {
             addresses
@@ -129,10 +129,13 @@ impl Backend {
         let known = || self.endpoints.iter().chain(&self.next_endpoints);
         let endpoints = addresses.iter().map(|resolved| {
             let known = known().find(|endpoint| endpoint.address() == Some(resolved.address));
-            known.unwrap_or(&new).clone().resolved(*resolved)
+            known
+                .unwrap_or(&new)
+                .clone()
+                .with_resolved_address(*resolved)
         });
         let endpoints = endpoints.collect();
-        self.change(me, |backend| backend.next_endpoints = endpoints)
+        self.apply_change(me, |backend| backend.next_endpoints = endpoints)
     }
 
     /// Records the result of an endpoint's health check. Returns the verdicts before and after if
@@ -147,7 +150,7 @@ impl Backend {
             return None;
         }
         let slow_start = self.settings.slow_start;
-        self.change(me, |backend| {
+        self.apply_change(me, |backend| {
             for endpoint in backend.endpoints_at(run.address) {
                 endpoint.record_check(run, slow_start);
             }
@@ -156,9 +159,14 @@ impl Backend {
 
     /// Records that a health check or a client's connect to `address` began at `at`, and whether it
     /// has failed. The time of a failure is needed to compare it with other nodes' results.
-    pub(super) fn record_attempt(&mut self, address: Option<SocketAddr>, fails: bool, at: Time) {
+    pub(super) fn record_check_or_connect_time(
+        &mut self,
+        address: Option<SocketAddr>,
+        fails: bool,
+        at: Time,
+    ) {
         for endpoint in self.endpoints_at(address) {
-            let is_refused = endpoint.advice.is_down || !endpoint.accepts_connections();
+            let is_refused = endpoint.advice.is_down || !endpoint.is_allowed_by_agent();
             endpoint.failed_at = (fails || is_refused).then_some(at);
         }
     }
@@ -176,13 +184,13 @@ impl Backend {
 
     /// Records the result of the agent check of one of the backend's addresses. Returns the
     /// backend's verdicts before and after if its use changes.
-    pub fn advise(
+    pub fn record_agent_report(
         &mut self,
         address: SocketAddr,
         advice: Advice,
         me: MemberId,
     ) -> Option<VerdictChange> {
-        self.change(me, |backend| {
+        self.apply_change(me, |backend| {
             for endpoint in backend.endpoints_at(Some(address)) {
                 endpoint.advice = advice;
             }
@@ -196,12 +204,16 @@ impl Backend {
         failure: Option<&CheckFailure>,
     ) {
         let endpoints = self.endpoints_at(Some(address));
-        endpoints.for_each(|endpoint| endpoint.record_failure(failure));
+        endpoints.for_each(|endpoint| endpoint.record_failure_reason(failure));
     }
 
     /// Applies `change`, and switches to newly resolved addresses once they have a verdict. Returns
     /// the backend's verdicts before and after if anything has changed that affects its clients.
-    fn change(&mut self, me: MemberId, change: impl FnOnce(&mut Self)) -> Option<VerdictChange> {
+    fn apply_change(
+        &mut self,
+        me: MemberId,
+        change: impl FnOnce(&mut Self),
+    ) -> Option<VerdictChange> {
         let uses = |backend: &Self| -> Vec<_> {
             let is_ready = backend.admin == AdminState::Ready;
             let endpoints = backend.endpoints.iter();
@@ -222,13 +234,13 @@ impl Backend {
         };
         let before = (self.verdict(), uses(self));
         change(self);
-        let is_decided =
-            verdict(&self.next_endpoints) != Verdict::Unknown || before.0 == Verdict::Unknown;
+        let is_decided = combined_verdict(&self.next_endpoints) != Verdict::Unknown
+            || before.0 == Verdict::Unknown;
         if !self.next_endpoints.is_empty() && is_decided {
             self.endpoints = std::mem::take(&mut self.next_endpoints);
         }
         let after = (self.verdict(), uses(self));
-        self.views.record(me, after.0);
+        self.views.set_verdict(me, after.0);
         (before != after).then_some(VerdictChange {
             from: before.0,
             to: after.0,
@@ -275,18 +287,18 @@ impl Backend {
 
     /// Records that a client has been connected to an address. Returns `false` if no connect to it
     /// had failed or been overdue.
-    pub(super) fn record_connection(&mut self, address: SocketAddr, now: Time) -> bool {
+    pub(super) fn record_successful_connect(&mut self, address: SocketAddr, now: Time) -> bool {
         let mut has_changed = false;
         for endpoint in self.endpoints_at(Some(address)) {
-            has_changed |= endpoint.awaits_connection();
-            endpoint.record_connection(now);
+            has_changed |= endpoint.needs_report_of_next_connect();
+            endpoint.record_successful_connect(now);
         }
         has_changed
     }
 
     /// Whether this node reaches the backend, and has had no failed or late check of the addresses that
     /// it reaches for five minutes, or since its start.
-    pub(crate) fn is_steady(&self, now: Time) -> bool {
+    pub(crate) fn has_steady_checks(&self, now: Time) -> bool {
         let mut reached = self.endpoints.iter().filter(|one| one.is_reached());
         self.is_reached() && reached.all(|endpoint| endpoint.steadiness.is_steady(now))
     }
@@ -305,7 +317,7 @@ impl Backend {
 
     /// Whether all checks of all addresses have failed for this long, and at least `fall` times.
     pub(super) fn has_failed_for(&self, time: Duration) -> bool {
-        self.is_confirmed() && self.endpoints.iter().all(|one| one.has_failed_for(time))
+        self.is_verdict_confirmed() && self.endpoints.iter().all(|one| one.has_failed_for(time))
     }
 
     /// Whether one of the backend's addresses had passed a health check by `time`, and has failed
@@ -331,12 +343,12 @@ impl Backend {
         self.weight = weight;
         if was_maint != is_maint {
             // There are no health checks in maintenance, so older results no longer apply.
-            self.change(me, |backend| {
+            self.apply_change(me, |backend| {
                 backend.all_endpoints().for_each(Endpoint::reset_health);
             });
             // Count the backend as checked, so that a running node stays ready without waiting for
             // the first result. A backend that a reload adds is treated in the same way.
-            self.set_round_complete(true);
+            self.set_sweep_complete(true);
         }
         Some(match (was_maint, is_maint) {
             (false, true) => AdminChange::PauseChecks,
@@ -360,25 +372,25 @@ impl Backend {
     pub fn slow_start_deadline(&self) -> Option<Time> {
         self.endpoints
             .iter()
-            .filter_map(Endpoint::next_step_at)
+            .filter_map(Endpoint::next_slow_start_step_at)
             .min()
     }
 
     /// Sets whether every address of the backend counts as checked in the current sweep (one health
     /// check of every backend). A node needs a complete sweep before it may hold VIPs.
-    pub(super) fn set_round_complete(&mut self, is_complete: bool) {
+    pub(super) fn set_sweep_complete(&mut self, is_complete: bool) {
         self.all_endpoints()
-            .for_each(|endpoint| endpoint.checked_in_round = is_complete);
+            .for_each(|endpoint| endpoint.checked_in_sweep = is_complete);
     }
 
     /// Whether every address of the backend has been checked since the current sweep (one health
     /// check of every backend) began. Always true in maintenance, which has no checks.
-    pub(super) fn is_round_complete(&self) -> bool {
+    pub(super) fn is_sweep_complete(&self) -> bool {
         self.admin == AdminState::Maint
             || self
                 .endpoints
                 .iter()
-                .all(|endpoint| endpoint.checked_in_round)
+                .all(|endpoint| endpoint.checked_in_sweep)
     }
 
     /// Whether each of the backend's addresses has failed its last health check, or is reported as
@@ -391,24 +403,25 @@ impl Backend {
 
     /// Whether each of the backend's addresses has failed its last health check, and clients fail
     /// there too or would do so. This is stricter than [`Self::last_checks_failed`].
-    pub fn keeps_failing(&self) -> bool {
+    pub fn fails_checks_and_clients(&self) -> bool {
         if self.settings.has_no_check {
             // Such a backend is tested only after a client has failed.
             return self.last_checks_failed();
         }
-        self.endpoints
-            .iter()
-            .all(|endpoint| endpoint.keeps_failing(&self.settings) || endpoint.advice.is_down)
+        self.endpoints.iter().all(|endpoint| {
+            endpoint.fails_checks_and_clients(&self.settings) || endpoint.advice.is_down
+        })
     }
 
     /// Whether the backend passes its health checks, but clients' connects have failed for 10 s at
     /// each of its addresses that is up; see [`Endpoint::keeps_refusing_clients`].
-    pub fn keeps_refusing(&self, now: Time) -> bool {
+    pub fn keeps_refusing_clients(&self, now: Time) -> bool {
         let mut up = self
             .endpoints
             .iter()
             .filter(|one| one.verdict() == Verdict::Up);
-        self.verdict() == Verdict::Up && up.all(|one| one.keeps_refusing(&self.settings, now))
+        self.verdict() == Verdict::Up
+            && up.all(|one| one.keeps_refusing_clients(&self.settings, now))
     }
 
     fn all_endpoints(&mut self) -> impl Iterator<Item = &mut Endpoint> {
@@ -437,7 +450,7 @@ impl Backend {
     }
 
     /// Whether the backend is configured by a DNS name instead of an address.
-    pub fn has_name(&self) -> bool {
+    pub fn has_dns_name(&self) -> bool {
         matches!(self.settings.address, BackendAddress::Name(_))
     }
 
@@ -453,19 +466,19 @@ impl Backend {
     /// Whether the backend counts as up, down or unknown by this node's health checks and agent
     /// checks. It is up if one of its addresses is.
     pub fn verdict(&self) -> Verdict {
-        verdict(&self.endpoints)
+        combined_verdict(&self.endpoints)
     }
 
     /// Whether this node's verdict on the backend differs from that of `member`, and rests on fewer
     /// than `rise` or `fall` equal results.
     pub(crate) fn has_unconfirmed_verdict(&self, member: MemberId) -> bool {
-        !self.is_confirmed() && self.views.get(member) != self.verdict()
+        !self.is_verdict_confirmed() && self.views.get(member) != self.verdict()
     }
 
-    pub(super) fn is_confirmed(&self) -> bool {
+    pub(super) fn is_verdict_confirmed(&self) -> bool {
         self.endpoints
             .iter()
-            .all(|endpoint| endpoint.is_confirmed(&self.settings))
+            .all(|endpoint| endpoint.is_verdict_confirmed(&self.settings))
     }
 
     /// Whether this node reaches the backend: one of its addresses is up, and isn't ejected by a
@@ -482,12 +495,12 @@ impl Backend {
     /// Whether the backend is healthy and not drained. It still gets no clients with a weight of 0,
     /// or as a backup while another backend serves.
     pub fn is_usable(&self) -> bool {
-        self.admin == AdminState::Ready && self.endpoints.iter().any(Endpoint::is_used)
+        self.admin == AdminState::Ready && self.endpoints.iter().any(Endpoint::is_usable)
     }
 
     /// Whether the backend is up, but its agent allows no new connections.
     pub fn is_drained_by_agent(&self) -> bool {
-        self.verdict() == Verdict::Up && !self.endpoints.iter().any(Endpoint::accepts_connections)
+        self.verdict() == Verdict::Up && !self.endpoints.iter().any(Endpoint::is_allowed_by_agent)
     }
 
     /// Whether the backend waits for its first health check, and gets new connections as soon as
@@ -499,14 +512,14 @@ impl Backend {
     /// The addresses that share new connections, each with its fraction of the backend's weight.
     /// The fractions add up to less than 1 during a slow start, or if an agent asks for fewer
     /// connections.
-    pub fn targets(&self) -> Vec<(SocketAddr, f64)> {
+    pub fn weighted_addresses(&self) -> Vec<(SocketAddr, f64)> {
         let endpoints = || {
             self.endpoints
                 .iter()
                 .filter(|endpoint| self.is_preferred(endpoint))
         };
         let sum: f64 = endpoints().map(|endpoint| f64::from(endpoint.share)).sum();
-        let part = |endpoint: &Endpoint| f64::from(endpoint.share) / sum * endpoint.part();
+        let part = |endpoint: &Endpoint| f64::from(endpoint.share) / sum * endpoint.share_factor();
         endpoints()
             .filter_map(|endpoint| Some((endpoint.address()?, part(endpoint))))
             .collect()
@@ -515,10 +528,10 @@ impl Backend {
     /// The backend's addresses that get new connections only if no other backend of the service can
     /// take them. First come those with a worse SRV priority, then those that are up but have had a
     /// client's failed or overdue connect.
-    pub(super) fn last_resorts(&self) -> Vec<SocketAddr> {
+    pub(super) fn fallback_addresses(&self) -> Vec<SocketAddr> {
         let is_ready = self.admin == AdminState::Ready;
         let is_up = |endpoint: &&Endpoint| {
-            is_ready && endpoint.verdict() == Verdict::Up && endpoint.accepts_connections()
+            is_ready && endpoint.verdict() == Verdict::Up && endpoint.is_allowed_by_agent()
         };
         let mut endpoints: Vec<&Endpoint> = self
             .endpoints
@@ -534,14 +547,14 @@ impl Backend {
     }
 
     fn is_preferred(&self, endpoint: &Endpoint) -> bool {
-        let is_prompt = |endpoint: &Endpoint| endpoint.is_used() && !endpoint.is_overdue;
+        let is_prompt = |endpoint: &Endpoint| endpoint.is_usable() && !endpoint.is_overdue;
         let used = self.endpoints.iter().filter(|endpoint| is_prompt(endpoint));
         let best = used.map(|endpoint| endpoint.priority).min();
         self.is_usable() && is_prompt(endpoint) && Some(endpoint.priority) == best
     }
 
     /// The state that operators have set for the backend: ready, drain or maint.
-    pub fn admin(&self) -> AdminState {
+    pub fn admin_state(&self) -> AdminState {
         self.admin
     }
 
@@ -602,7 +615,7 @@ impl Backend {
     /// Why the latest DNS lookup of the backend's name has failed. `None` if it has succeeded, or
     /// if the backend has a fixed address.
     pub fn lookup_failure(&self) -> Option<&str> {
-        if self.has_name() {
+        if self.has_dns_name() {
             self.lookup_failure.as_deref()
         } else {
             None
@@ -618,14 +631,14 @@ impl Backend {
     }
 
     /// Each member's verdict (up, down or unknown) on this backend, including this node's.
-    pub fn views(&self) -> &Views {
+    pub fn member_verdicts(&self) -> &Views {
         &self.views
     }
 }
 
 /// The verdict of a backend with these endpoints: up if one is up, down if all are down, and
 /// otherwise unknown.
-fn verdict(endpoints: &[Endpoint]) -> Verdict {
+fn combined_verdict(endpoints: &[Endpoint]) -> Verdict {
     let is_one = |verdict| {
         endpoints
             .iter()
@@ -681,7 +694,7 @@ mod tests {
 
     impl Backend {
         fn look_up(&mut self, addresses: &[(u8, u16, u16)]) -> Option<VerdictChange> {
-            self.resolve(NAME, &resolved(addresses), ME)
+            self.apply_resolved_addresses(NAME, &resolved(addresses), ME)
         }
 
         fn check_host(&mut self, host: u8, success: bool) -> Option<VerdictChange> {
@@ -706,7 +719,7 @@ mod tests {
     fn the_addresses_that_are_up_share_the_weight_of_the_backend() {
         let mut backend = backend(&[(1, 0, 1), (2, 0, 1), (3, 0, 2)]);
         assert_eq!(
-            backend.targets(),
+            backend.weighted_addresses(),
             [(address(1), 0.25), (address(2), 0.25), (address(3), 0.5)]
         );
         let change = VerdictChange {
@@ -718,10 +731,13 @@ mod tests {
             Some(change),
             "only the pools change"
         );
-        assert_eq!(backend.targets(), [(address(1), 0.5), (address(2), 0.5)]);
+        assert_eq!(
+            backend.weighted_addresses(),
+            [(address(1), 0.5), (address(2), 0.5)]
+        );
         assert!(backend.eject(address(1)) && !backend.eject(address(1)));
         assert_eq!(
-            (backend.targets(), backend.last_resorts()),
+            (backend.weighted_addresses(), backend.fallback_addresses()),
             (vec![(address(2), 1.0)], vec![address(1)])
         );
         assert!(backend.is_usable() && !backend.has_failed());
@@ -729,7 +745,7 @@ mod tests {
         assert!(!backend.is_usable() && backend.has_failed());
         backend.eject(address(3));
         assert_eq!(
-            backend.last_resorts(),
+            backend.fallback_addresses(),
             [address(1)],
             "an address that is down is no last resort"
         );
@@ -740,7 +756,7 @@ mod tests {
         let mut backend = backend(&[(1, 0, 1)]);
         let advise = |backend: &mut Backend, is_down, percent| {
             backend
-                .advise(
+                .record_agent_report(
                     address(1),
                     Advice {
                         is_down,
@@ -756,10 +772,10 @@ mod tests {
             advise(&mut backend, false, 50),
             Some((Verdict::Up, Verdict::Up))
         );
-        assert_eq!(backend.targets(), [(address(1), 0.5)]);
+        assert_eq!(backend.weighted_addresses(), [(address(1), 0.5)]);
         advise(&mut backend, false, 0);
         assert!(backend.is_drained_by_agent() && !backend.is_usable() && !backend.has_failed());
-        assert!(backend.targets().is_empty() && backend.last_resorts().is_empty());
+        assert!(backend.weighted_addresses().is_empty() && backend.fallback_addresses().is_empty());
         assert_eq!(
             advise(&mut backend, true, 100),
             Some((Verdict::Up, Verdict::Down))
@@ -777,20 +793,20 @@ mod tests {
             },
             ME,
         );
-        assert_eq!(backend.targets(), [(address(1), 1.0)]);
+        assert_eq!(backend.weighted_addresses(), [(address(1), 1.0)]);
     }
 
     #[test]
     fn new_addresses_replace_the_earlier_ones_when_one_of_them_is_up() {
         let mut backend = backend(&[(1, 0, 1)]);
         assert_eq!(backend.look_up(&[(2, 0, 1), (3, 0, 1)]), None);
-        assert_eq!(backend.targets(), [(address(1), 1.0)]);
+        assert_eq!(backend.weighted_addresses(), [(address(1), 1.0)]);
         assert!(
-            backend.is_round_complete(),
-            "a complete round stays complete"
+            backend.is_sweep_complete(),
+            "a complete sweep stays complete"
         );
         assert_eq!(backend.check_host(3, false), None);
-        assert_eq!(backend.targets(), [(address(1), 1.0)]);
+        assert_eq!(backend.weighted_addresses(), [(address(1), 1.0)]);
         assert_eq!(
             backend.check_host(2, true),
             Some(VerdictChange {
@@ -798,7 +814,7 @@ mod tests {
                 to: Verdict::Up
             })
         );
-        assert_eq!(backend.targets(), [(address(2), 1.0)]);
+        assert_eq!(backend.weighted_addresses(), [(address(2), 1.0)]);
         backend.look_up(&[(1, 0, 1)]);
         assert_eq!(
             backend.check_host(1, false),
@@ -822,7 +838,7 @@ mod tests {
         let verdicts: Vec<_> = backend.endpoints().iter().map(Endpoint::verdict).collect();
         assert_eq!(verdicts, [Verdict::Down, Verdict::Up, Verdict::Down]);
         assert_eq!(
-            backend.resolve("other.example:5432", &resolved(&[(9, 0, 1)]), ME),
+            backend.apply_resolved_addresses("other.example:5432", &resolved(&[(9, 0, 1)]), ME),
             None
         );
         assert_eq!(backend.look_up(&[]), None);
@@ -832,10 +848,10 @@ mod tests {
     #[test]
     fn a_name_without_an_address_is_down_until_an_address_is_up() {
         let mut backend = Backend::new(&settings(Duration::ZERO));
-        assert!(!backend.is_round_complete());
+        assert!(!backend.is_sweep_complete());
         let change = backend.record_check(&CheckRun::regular(None, false, Time::ZERO), ME);
         assert_eq!(change.map(|change| change.to), Some(Verdict::Down));
-        assert!(backend.is_round_complete() && backend.targets().is_empty());
+        assert!(backend.is_sweep_complete() && backend.weighted_addresses().is_empty());
         assert_eq!(
             backend.look_up(&[(1, 0, 1)]).map(|change| change.to),
             Some(Verdict::Down)
@@ -879,7 +895,7 @@ mod tests {
             let successes = (1..9).find(|_| {
                 backend.check_host(2, true);
                 backend
-                    .targets()
+                    .weighted_addresses()
                     .iter()
                     .any(|(target, _)| *target == address(2))
             });
@@ -921,7 +937,7 @@ mod tests {
                 ..settings(Duration::ZERO)
             });
             backend.look_up(&[(1, 0, 1)]);
-            backend.views.record(OTHER, theirs);
+            backend.views.set_verdict(OTHER, theirs);
             for result in results.chars() {
                 backend.check_host(1, result == '+');
             }
@@ -936,11 +952,11 @@ mod tests {
     #[test]
     fn addresses_with_a_lower_priority_are_used_when_none_with_a_better_one_is_reached() {
         let mut backend = backend(&[(1, 10, 1), (2, 20, 1), (3, 30, 1)]);
-        assert_eq!(backend.targets(), [(address(1), 1.0)]);
-        assert_eq!(backend.last_resorts(), [address(2), address(3)]);
+        assert_eq!(backend.weighted_addresses(), [(address(1), 1.0)]);
+        assert_eq!(backend.fallback_addresses(), [address(2), address(3)]);
         backend.eject(address(1));
-        assert_eq!(backend.targets(), [(address(2), 1.0)]);
-        assert_eq!(backend.last_resorts(), [address(3), address(1)]);
+        assert_eq!(backend.weighted_addresses(), [(address(2), 1.0)]);
+        assert_eq!(backend.fallback_addresses(), [address(3), address(1)]);
     }
 
     #[test]
@@ -949,7 +965,7 @@ mod tests {
         backend.look_up(&[(1, 0, 1)]);
         let mut check = |success: bool, now| {
             backend.record_check(&CheckRun::regular(Some(address(1)), success, now), ME);
-            backend.targets()
+            backend.weighted_addresses()
         };
         assert_eq!(
             check(true, at(0)),
@@ -960,13 +976,13 @@ mod tests {
         check(true, at(20));
         let mut shares = Vec::new();
         while let Some(now) = backend.slow_start_deadline() {
-            shares.push((now, backend.targets()[0].1));
+            shares.push((now, backend.weighted_addresses()[0].1));
             assert!(backend.continue_slow_start(now) && !backend.continue_slow_start(now));
         }
         assert_eq!(
             (shares[0], shares[8], shares.len()),
             ((at(30), 0.1), (at(110), 0.9), 9)
         );
-        assert_eq!(backend.targets(), [(address(1), 1.0)]);
+        assert_eq!(backend.weighted_addresses(), [(address(1), 1.0)]);
     }
 }

@@ -87,7 +87,8 @@ pub struct Endpoint {
     last_failure_at: Time,
     /// A health check of this address has ended since the current sweep (one check of every
     /// backend) began. The field's name is part of the state that an upgrade passes on.
-    pub(super) checked_in_round: bool,
+    #[serde(rename = "checked_in_round")] // The name in the saved state of version 0.6.0.
+    pub(super) checked_in_sweep: bool,
     /// The next time that the endpoint comes up, it begins with a slow start.
     is_cold: bool,
     /// How many of the [`STEPS`] of its slow start the endpoint has reached.
@@ -126,7 +127,7 @@ impl Default for Endpoint {
             equal_results: 0,
             equal_since: None,
             last_failure_at: Time::ZERO,
-            checked_in_round: false,
+            checked_in_sweep: false,
             is_cold: false,
             step: STEPS,
             next_step_at: None,
@@ -149,7 +150,7 @@ impl Endpoint {
     }
 
     /// Returns this endpoint with the address, priority and share that a DNS lookup has found.
-    pub(super) fn resolved(
+    pub(super) fn with_resolved_address(
         self,
         ResolvedAddress {
             address,
@@ -173,9 +174,9 @@ impl Endpoint {
     pub(super) fn record_check(&mut self, run: &CheckRun<'_>, slow_start: Duration) {
         let success = run.failure.is_none();
         let counts = success || !run.is_extra || self.health.verdict() != Verdict::Up;
-        self.record_failure(run.failure);
+        self.record_failure_reason(run.failure);
         self.was_up = self.has_been_up();
-        self.checked_in_round = true;
+        self.checked_in_sweep = true;
         if self.last_check_failed == success {
             self.equal_results = 0;
             self.equal_since = None;
@@ -186,7 +187,9 @@ impl Endpoint {
         }
         self.last_check_failed = !success;
         self.steadiness.record(run);
-        let has_no_reply = run.failure.is_some_and(|failure| !failure.is_reply());
+        let has_no_reply = run
+            .failure
+            .is_some_and(|failure| !failure.is_unexpected_reply());
         if self.is_overdue && has_no_reply && self.connected_at <= run.time.start {
             // The client's connect was more than late: the check has failed, too, and no other client
             // has been connected meanwhile.
@@ -200,7 +203,7 @@ impl Endpoint {
             self.ejected = false;
             self.is_overdue = false;
         }
-        if !self.health.record(success) {
+        if !self.health.record_result(success) {
             return;
         }
         let is_up = self.verdict() == Verdict::Up;
@@ -213,7 +216,7 @@ impl Endpoint {
         self.next_step_at = starts_slowly.then(|| run.time.end + slow_start / (STEPS - 1));
     }
 
-    pub(super) fn record_failure(&mut self, failure: Option<&CheckFailure>) {
+    pub(super) fn record_failure_reason(&mut self, failure: Option<&CheckFailure>) {
         if let Some(failure) = failure {
             self.failure = Some(Box::new(failure.clone()));
         }
@@ -230,10 +233,10 @@ impl Endpoint {
 
     /// Whether a health check has passed and would change nothing, so that it needn't be recorded.
     pub(super) fn is_unchanged_by(&self, run: &CheckRun<'_>, settings: &BackendSettings) -> bool {
-        self.steadiness.is_usual(run)
+        self.steadiness.has_passed_in_usual_time(run)
             && !self.last_check_failed
-            && self.is_confirmed(settings)
-            && self.checked_in_round
+            && self.is_verdict_confirmed(settings)
+            && self.checked_in_sweep
             && !self.is_avoided()
             && self.health.is_up_without_failure()
     }
@@ -249,7 +252,7 @@ impl Endpoint {
     }
 
     /// When the next step of the slow start is due; `None` without a slow start.
-    pub(super) fn next_step_at(&self) -> Option<Time> {
+    pub(super) fn next_slow_start_step_at(&self) -> Option<Time> {
         self.next_step_at
     }
 
@@ -261,7 +264,7 @@ impl Endpoint {
 
     /// Records that a client has been connected to this address. That ends the effects of earlier
     /// failed or overdue connects.
-    pub(super) fn record_connection(&mut self, now: Time) {
+    pub(super) fn record_successful_connect(&mut self, now: Time) {
         self.ejected = false;
         self.is_overdue = false;
         self.connected_at = now;
@@ -281,13 +284,13 @@ impl Endpoint {
     }
 
     /// Whether the latest client's connect has failed, at most a minute ago.
-    pub fn has_refused(&self, now: Time) -> bool {
+    pub fn has_recent_failed_connect(&self, now: Time) -> bool {
         self.recent_failed_connects(now).is_some()
     }
 
     /// Whether all clients' connects have failed for 10 s, however few they were, at a port that the
     /// health check doesn't test. A check of the clients' port shows the failure or the repair itself.
-    pub fn keeps_refusing(&self, settings: &BackendSettings, now: Time) -> bool {
+    pub fn keeps_refusing_clients(&self, settings: &BackendSettings, now: Time) -> bool {
         let Some((first, last)) = self.recent_failed_connects(now) else {
             return false;
         };
@@ -296,7 +299,7 @@ impl Endpoint {
 
     /// Whether a successful connect of a client would change the endpoint, so that the proxy has to
     /// report it.
-    pub(super) fn awaits_connection(&self) -> bool {
+    pub(super) fn needs_report_of_next_connect(&self) -> bool {
         self.is_avoided() || self.failed_connects.is_some()
     }
 
@@ -317,7 +320,7 @@ impl Endpoint {
         self.failed_connects = None;
         self.ejected = false;
         self.is_overdue = false;
-        self.set_cold();
+        self.require_slow_start();
     }
 
     /// Marks the endpoint as down until it has passed `rise` health checks. The successes of the
@@ -327,31 +330,31 @@ impl Endpoint {
         self.health.set_down(
             replaced
                 .into_iter()
-                .map(|old| old.health.successes())
+                .map(|old| old.health.successes_towards_rise())
                 .max()
                 .unwrap_or(0),
         );
-        self.set_cold();
+        self.require_slow_start();
     }
 
-    pub(super) fn set_cold(&mut self) {
+    pub(super) fn require_slow_start(&mut self) {
         self.is_cold = true;
     }
 
     /// The factor by which slow start and agent scale the endpoint's share of new connections.
     /// Normally 1.
-    pub(super) fn part(&self) -> f64 {
+    pub(super) fn share_factor(&self) -> f64 {
         f64::from(self.step) / f64::from(STEPS) * f64::from(self.advice.percent) / 100.0
     }
 
     /// Whether this address can get new connections: it is up, isn't ejected by a client's failed
     /// connection, and its agent check allows them.
-    pub(super) fn is_used(&self) -> bool {
-        self.is_reached() && self.accepts_connections()
+    pub(super) fn is_usable(&self) -> bool {
+        self.is_reached() && self.is_allowed_by_agent()
     }
 
     /// Whether the endpoint's agent allows new connections. Without an agent they are allowed.
-    pub(super) fn accepts_connections(&self) -> bool {
+    pub(super) fn is_allowed_by_agent(&self) -> bool {
         self.advice.percent > 0
     }
 
@@ -389,7 +392,7 @@ impl Endpoint {
     /// Whether the latest `rise` health checks have all succeeded, or the latest `fall` have all
     /// failed. Then the verdict doesn't depend on when this node began to check, so every node with
     /// these results has the same one.
-    pub(super) fn is_confirmed(&self, settings: &BackendSettings) -> bool {
+    pub(super) fn is_verdict_confirmed(&self, settings: &BackendSettings) -> bool {
         self.equal_results
             >= if self.last_check_failed {
                 settings.fall
@@ -403,8 +406,11 @@ impl Endpoint {
     ///
     /// A failed check alone isn't enough. A server that is about to stop often fails its checks on
     /// purpose, and serves its clients until it is marked as down.
-    pub(super) fn keeps_failing(&self, settings: &BackendSettings) -> bool {
-        let has_replied = self.failure.as_deref().is_some_and(CheckFailure::is_reply);
+    pub(super) fn fails_checks_and_clients(&self, settings: &BackendSettings) -> bool {
+        let has_replied = self
+            .failure
+            .as_deref()
+            .is_some_and(CheckFailure::is_unexpected_reply);
         let would_client_fail = !has_replied && !settings.has_indirect_check;
         let is_repeated = self.equal_results > 1;
         self.last_check_failed && (self.has_failed() || is_repeated && would_client_fail)

@@ -56,7 +56,7 @@ impl Health {
 
     /// Records the result of one check. Returns whether the verdict (up, down or unknown) has
     /// changed.
-    pub fn record(&mut self, success: bool) -> bool {
+    pub fn record_result(&mut self, success: bool) -> bool {
         let before = self.verdict();
         self.state = match (&self.state, success) {
             (State::Unknown | State::Up { .. }, true) => State::Up { failures: 0 },
@@ -101,7 +101,7 @@ impl Health {
     }
 
     /// How many successes in a row count towards `rise` so far. 0 unless the verdict is `Down`.
-    pub(super) fn successes(&self) -> u32 {
+    pub(super) fn successes_towards_rise(&self) -> u32 {
         if let State::Down { successes } = self.state {
             successes
         } else {
@@ -161,7 +161,7 @@ mod tests {
         results
             .chars()
             .map(|result| {
-                health.record(result == '+');
+                health.record_result(result == '+');
                 match health.verdict() {
                     Verdict::Unknown => '?',
                     Verdict::Up => 'U',
@@ -195,7 +195,10 @@ mod tests {
     #[test]
     fn a_change_of_the_verdict_is_reported_once() {
         let mut health = Health::new(2, 2);
-        let changes: Vec<bool> = "+--++".chars().map(|c| health.record(c == '+')).collect();
+        let changes: Vec<bool> = "+--++"
+            .chars()
+            .map(|c| health.record_result(c == '+'))
+            .collect();
         assert_eq!(changes, [true, false, true, false, true]);
     }
 }

@@ -87,21 +87,25 @@ impl Service {
 
     /// Creates a service that a reload adds to a running node. With `sweep_complete`, the node
     /// doesn't wait for the first health checks of its backends, and so stays ready to hold VIPs.
-    pub fn added(settings: &ServiceSettings, listening: bool, sweep_complete: bool) -> Self {
+    pub fn added_by_reload(
+        settings: &ServiceSettings,
+        listening: bool,
+        sweep_complete: bool,
+    ) -> Self {
         let mut service = Self {
             listening,
             ..Self::new(settings)
         };
-        service.change_backends(|backend| backend.set_round_complete(sweep_complete));
+        service.change_backends(|backend| backend.set_sweep_complete(sweep_complete));
         service
     }
 
     /// Returns the service with the settings of a reload. Backends keep their state, except those
     /// whose address changes. If all backends had been checked, new ones count as checked too, so
     /// that the node stays ready to hold VIPs.
-    fn reloaded(mut self, settings: &ServiceSettings, me: MemberId) -> Self {
+    fn with_new_settings(mut self, settings: &ServiceSettings, me: MemberId) -> Self {
         let healthy = self.is_healthy();
-        let sweep_complete = self.is_round_complete();
+        let sweep_complete = self.is_sweep_complete();
         let before = Arc::unwrap_or_clone(std::mem::take(&mut self.backends));
         let mut before: BTreeMap<_, _> = before
             .into_iter()
@@ -110,7 +114,7 @@ impl Service {
         let backends = settings.backends.iter().map(|new| {
             let mut backend = before.remove(&new.id).unwrap_or_else(|| {
                 let mut backend = Backend::new(new);
-                backend.set_round_complete(sweep_complete);
+                backend.set_sweep_complete(sweep_complete);
                 backend
             });
             backend.reload(new, me);
@@ -133,10 +137,10 @@ impl Service {
             .max()
             .unwrap_or_default();
         self.backends = Arc::new(backends);
-        self.count_backends();
+        self.recount_backend_states();
     }
 
-    fn count_backends(&mut self) {
+    fn recount_backend_states(&mut self) {
         self.tally = Tally::default();
         self.backends
             .iter()
@@ -170,7 +174,7 @@ impl Service {
     }
 
     /// How much later than another node this one can notice the same change of a backend.
-    pub(crate) fn time_to_notice(&self) -> Duration {
+    pub(crate) fn max_detection_lag(&self) -> Duration {
         self.check_interval * 5 / 4 + ADVERTISEMENT_DELAY
     }
 
@@ -187,12 +191,16 @@ impl Service {
     /// Records another member's verdicts (up, down or unknown) on the service's backends, in the
     /// order of the configuration file. Returns the backends with a new verdict that differs from
     /// this node's.
-    pub fn record_views(&mut self, member: MemberId, verdicts: &[Verdict]) -> Vec<BackendId> {
+    pub fn record_member_verdicts(
+        &mut self,
+        member: MemberId,
+        verdicts: &[Verdict],
+    ) -> Vec<BackendId> {
         let mut differing = Vec::new();
         for (position, verdict) in (0..self.backends.len()).zip(verdicts) {
             self.change_backend(position, |backend| {
                 let is_new = backend.views.get(member) != *verdict;
-                backend.views.record(member, *verdict);
+                backend.views.set_verdict(member, *verdict);
                 if is_new && *verdict != Verdict::Unknown && *verdict != backend.verdict() {
                     differing.push(backend.id());
                 }
@@ -203,15 +211,16 @@ impl Service {
 
     /// Removes the verdicts on the service's backends that a member has reported, because that
     /// member is gone.
-    pub fn remove_views(&mut self, member: MemberId) {
+    pub fn remove_member_verdicts(&mut self, member: MemberId) {
         self.change_backends(|backend| backend.views.remove(member));
     }
 
     /// Whether another member reaches a backend that operators have not taken out of use. `None` if
     /// that member has reported no verdicts.
-    pub fn is_reached_by(&self, member: MemberId) -> Option<bool> {
+    pub fn has_backend_up_for(&self, member: MemberId) -> Option<bool> {
         let verdict = |backend: &Backend| backend.views.get(member);
-        let is_reached = |b: &Backend| b.admin() == AdminState::Ready && verdict(b) == Verdict::Up;
+        let is_reached =
+            |b: &Backend| b.admin_state() == AdminState::Ready && verdict(b) == Verdict::Up;
         let has_results = self
             .backends
             .iter()
@@ -221,13 +230,13 @@ impl Service {
 
     /// Starts a new sweep of health checks: each backend has to be checked again before the sweep
     /// is complete. The backends keep their verdicts meanwhile.
-    pub fn start_round(&mut self) {
-        self.change_backends(|backend| backend.set_round_complete(false));
+    pub fn start_sweep(&mut self) {
+        self.change_backends(|backend| backend.set_sweep_complete(false));
     }
 
     /// Whether every backend that is not in maintenance has had a health check since the current
     /// sweep began. A sweep begins at the node's start, and after its network has failed.
-    pub fn is_round_complete(&self) -> bool {
+    pub fn is_sweep_complete(&self) -> bool {
         self.tally.awaited == 0
     }
 
@@ -249,7 +258,7 @@ impl Service {
     /// When the latest health checks began that confirm [`is_healthy`](Self::is_healthy): a
     /// successful one of a usable backend, or failed ones of all addresses. `None` if the latest
     /// checks contradict the service's health.
-    pub(crate) fn confirmed_at(&self) -> Option<Time> {
+    pub(crate) fn health_confirmed_at(&self) -> Option<Time> {
         if self.tally.passing > 0 {
             return self.reached_at;
         }
@@ -259,7 +268,7 @@ impl Service {
         let ready = self
             .backends
             .iter()
-            .filter(|backend| backend.admin() == AdminState::Ready);
+            .filter(|backend| backend.admin_state() == AdminState::Ready);
         let endpoints = ready.flat_map(Backend::endpoints);
         endpoints.map(|endpoint| endpoint.failed_at).min()?
     }
@@ -269,7 +278,7 @@ impl Service {
     /// repeat a health check at once, but have to wait for the agent's next report.
     pub(crate) fn settling_time(&self) -> Duration {
         if self.is_changed_by_agent {
-            self.time_to_notice()
+            self.max_detection_lag()
         } else {
             Duration::ZERO
         }
@@ -278,9 +287,9 @@ impl Service {
     /// Whether this node has had no failed or late health check of the service's usable backends
     /// for five minutes, or since its start. A backend that is down doesn't count, so that one dead
     /// server doesn't delay the hand-over of a VIP to this node.
-    pub(crate) fn is_steady(&self, now: Time) -> bool {
+    pub(crate) fn has_steady_checks(&self, now: Time) -> bool {
         let mut usable = self.backends.iter().filter(|backend| backend.is_usable());
-        usable.all(|backend| backend.is_steady(now))
+        usable.all(|backend| backend.has_steady_checks(now))
     }
 
     /// Records the result of a health check of one address of the backend at `position`. Returns
@@ -299,7 +308,7 @@ impl Service {
         // snapshot shares it.
         if self.tally.usable == 0 || !self.backends[position].is_unchanged_by(run) {
             change = self.change_backend(position, |backend| {
-                backend.record_attempt(address, failure.is_some(), run.time.start);
+                backend.record_check_or_connect_time(address, failure.is_some(), run.time.start);
                 backend.record_check(run, me)
             });
         }
@@ -418,7 +427,7 @@ mod tests {
             }
             let backend = &service.backends()[0];
             assert_eq!(backend.verdict(), Verdict::Up);
-            assert!(backend.last_checks_failed() && !backend.is_confirmed());
+            assert!(backend.last_checks_failed() && !backend.is_verdict_confirmed());
             service.check(0, false);
         }
         assert_eq!(service.backends()[0].verdict(), Verdict::Down);
@@ -428,15 +437,15 @@ mod tests {
     fn a_sweep_is_complete_when_every_backend_has_been_checked_since_its_start() {
         let mut service = service(2);
         service.check(0, true);
-        assert!(!service.is_round_complete());
+        assert!(!service.is_sweep_complete());
         service.check(1, false);
-        assert!(service.is_round_complete());
-        service.start_round();
-        assert!(!service.is_round_complete());
+        assert!(service.is_sweep_complete());
+        service.start_sweep();
+        assert!(!service.is_sweep_complete());
         assert_eq!(
             service.is_healthy(),
             Some(true),
-            "a new round keeps the verdicts"
+            "a new sweep keeps the verdicts"
         );
     }
 
@@ -502,7 +511,7 @@ mod tests {
                         );
                     }
                     2 => _ = backend.eject(ADDRESS),
-                    3 => backend.set_round_complete(false),
+                    3 => backend.set_sweep_complete(false),
                     4 => _ = backend.apply_override(AdminState::Maint, None, ME),
                     _ => _ = backend.apply_override(AdminState::Ready, None, ME),
                 };
@@ -529,17 +538,23 @@ mod tests {
         service.check(1, true);
         let other = MemberId(2);
         assert_eq!(
-            service.record_views(other, &[Verdict::Up, Verdict::Down]),
+            service.record_member_verdicts(other, &[Verdict::Up, Verdict::Down]),
             [BackendId(1)]
         );
         assert!(
             service
-                .record_views(other, &[Verdict::Up, Verdict::Down])
+                .record_member_verdicts(other, &[Verdict::Up, Verdict::Down])
                 .is_empty()
         );
         assert_eq!(service.tally.reached, 2);
-        assert_eq!(service.backends()[1].views().agreed(), Verdict::Up);
-        service.remove_views(other);
-        assert_eq!(service.backends()[1].views().get(other), Verdict::Unknown);
+        assert_eq!(
+            service.backends()[1].member_verdicts().majority_verdict(),
+            Verdict::Up
+        );
+        service.remove_member_verdicts(other);
+        assert_eq!(
+            service.backends()[1].member_verdicts().get(other),
+            Verdict::Unknown
+        );
     }
 }

@@ -85,15 +85,15 @@ pub enum EndpointState {
 impl Pool {
     /// Whether the open connections to a backend's address stay or end. A reload can rename a
     /// backend, so an unknown one gets the best state of the backends at the same address.
-    pub fn state_of(&self, endpoint: EndpointId) -> EndpointState {
+    pub fn endpoint_state(&self, endpoint: EndpointId) -> EndpointState {
         let known = self.endpoints.get(&endpoint).copied();
-        known.unwrap_or_else(|| self.state_at(endpoint.address))
+        known.unwrap_or_else(|| self.state_at_address(endpoint.address))
     }
 
     /// Whether the open connections to `address` stay or end: the best state of the backends at
     /// that address. `Lost` if there is none, because no health check would notice that the server
     /// is down.
-    pub fn state_at(&self, address: SocketAddr) -> EndpointState {
+    pub fn state_at_address(&self, address: SocketAddr) -> EndpointState {
         let first = EndpointId::new(address, BackendId(0));
         let last = EndpointId::new(address, BackendId(u64::MAX));
         let states = self.endpoints.range(first..=last).map(|(_, state)| *state);
@@ -101,7 +101,7 @@ impl Pool {
     }
 
     /// Whether the proxy closes the TCP connections to a backend's address that is in this state.
-    pub fn closes(&self, state: EndpointState) -> bool {
+    pub fn closes_connections_in(&self, state: EndpointState) -> bool {
         match state {
             EndpointState::Alive => false,
             EndpointState::Lost => self.closes_lost,
@@ -114,7 +114,7 @@ impl Pool {
     ///
     /// If the running daemon lacks the service, waiting clients get no backend. A reload may have
     /// renamed the service, so open connections stay at each address that any service still has.
-    pub fn follow(&mut self, service: ServiceId, running: &Pools) {
+    pub fn update_from_running_daemon(&mut self, service: ServiceId, running: &Pools) {
         let mut next = running.get(&service).cloned().unwrap_or_else(|| {
             let endpoints = running.values().flat_map(|pool| &pool.endpoints);
             let alive = endpoints.filter(|(_, state)| **state != EndpointState::Lost);
@@ -152,20 +152,20 @@ impl Pool {
     }
 
     /// Whether a client whose connect has failed stays with its backend until the health check
-    /// marks that backend as down. This is [`Balance::waits_for_verdict`], unless the backends in
+    /// marks that backend as down. This is [`Balance::keeps_backend_until_marked_down`], unless the backends in
     /// use have no health check or no other backend could replace them.
-    pub fn waits_for_verdict(&self) -> bool {
-        self.balance.waits_for_verdict() && !self.verdict_time.is_zero()
+    pub fn retries_until_backend_is_down(&self) -> bool {
+        self.balance.keeps_backend_until_marked_down() && !self.verdict_time.is_zero()
     }
 
     /// The backend addresses that a new client may be sent to. If clients stay with the first
     /// backend until it is marked as down (`balance = "first"`), the addresses after the first one
     /// without a connection limit are left out.
     pub fn endpoints_in_use(&self) -> BTreeSet<EndpointId> {
-        self.reachable_endpoints(self.waits_for_verdict())
+        self.selectable_endpoints(self.retries_until_backend_is_down())
     }
 
-    fn reachable_endpoints(&self, waits_for_verdict: bool) -> BTreeSet<EndpointId> {
+    fn selectable_endpoints(&self, waits_for_verdict: bool) -> BTreeSet<EndpointId> {
         let mut in_use = BTreeSet::new();
         for target in self.targets.iter().chain(&self.fallback) {
             in_use.insert(target.endpoint());
@@ -223,7 +223,7 @@ impl PoolTarget {
 impl Service {
     /// The groups of backends that get clients together, in the order of their use: first all
     /// regular backends, and then each backup on its own.
-    fn groups(&self) -> impl Iterator<Item = Vec<&Backend>> {
+    fn backend_groups_in_failover_order(&self) -> impl Iterator<Item = Vec<&Backend>> {
         let (backups, others): (Vec<_>, Vec<_>) = self
             .backends()
             .iter()
@@ -235,12 +235,12 @@ impl Service {
     /// backends if one of them is up or unchecked, and otherwise the first such backup. A backend
     /// that a failed connection has ejected still counts as up. Otherwise one client would go to a
     /// backup and stay there, and a database would have two writers.
-    pub(crate) fn pool(&self, settings: &ServiceSettings) -> Pool {
+    pub(crate) fn build_pool(&self, settings: &ServiceSettings) -> Pool {
         let balance = settings.balance;
-        let mut groups = self.groups();
+        let mut groups = self.backend_groups_in_failover_order();
         let chosen = groups
             .by_ref()
-            .map(|group| pool_of(&group, settings))
+            .map(|group| build_pool_from_backends(&group, settings))
             .find(|pool| {
                 !pool.targets.is_empty() || !pool.fallback.is_empty() || pool.has_unchecked
             })
@@ -256,20 +256,21 @@ impl Service {
         };
         let backends = || self.backends().iter();
         let mut ready = backends()
-            .filter(|backend| backend.admin() == AdminState::Ready)
+            .filter(|backend| backend.admin_state() == AdminState::Ready)
             .peekable();
         // When a UDP backend's port is closed, only one session per second gets the ICMP error,
         // which ejects the address. So the other sessions leave an ejected address too, if there is
         // another one.
         let is_ejected =
             |endpoint: &Endpoint| endpoint.verdict() == Verdict::Up && !endpoint.is_reached();
-        let leaves_ejected =
-            settings.is_udp && !balance.waits_for_verdict() && !chosen.targets.is_empty();
+        let leaves_ejected = settings.is_udp
+            && !balance.keeps_backend_until_marked_down()
+            && !chosen.targets.is_empty();
         let mut endpoints = BTreeMap::new();
         let mut avoided = BTreeSet::new();
         for backend in backends() {
             for endpoint in backend.endpoints() {
-                let is_lost = backend.admin() == AdminState::Maint
+                let is_lost = backend.admin_state() == AdminState::Maint
                     || endpoint.verdict() == Verdict::Down
                     || leaves_ejected && is_ejected(endpoint);
                 let state = match (is_lost, replaced.contains(&backend.id())) {
@@ -281,14 +282,14 @@ impl Service {
                     .address()
                     .map(|address| EndpointId::new(address, backend.id()));
                 endpoints.extend(id.zip(Some(state)));
-                if endpoint.awaits_connection() {
+                if endpoint.needs_report_of_next_connect() {
                     avoided.extend(id);
                 }
             }
         }
         Pool {
             balance,
-            verdict_time: self.verdict_time(&chosen),
+            verdict_time: self.time_to_mark_backends_down(&chosen),
             endpoints,
             avoided,
             is_down: ready.peek().is_some()
@@ -301,15 +302,15 @@ impl Service {
     /// Calculates [`Pool::verdict_time`]: how long the health checks may need to mark the backends
     /// in use as down, or zero if no backend could replace them. Even a backend that is down counts
     /// as a possible replacement, because a database replica fails its check until it is promoted.
-    fn verdict_time(&self, pool: &Pool) -> Duration {
-        let endpoints = pool.reachable_endpoints(pool.balance.waits_for_verdict());
+    fn time_to_mark_backends_down(&self, pool: &Pool) -> Duration {
+        let endpoints = pool.selectable_endpoints(pool.balance.keeps_backend_until_marked_down());
         let in_use: BTreeSet<_> = endpoints.into_iter().map(|id| id.backend).collect();
         let (used, others): (Vec<_>, Vec<_>) = self
             .backends()
             .iter()
             .partition(|backend| in_use.contains(&backend.id()));
         let may_replace =
-            |backend: &&Backend| backend.admin() == AdminState::Ready && backend.weight() > 0;
+            |backend: &&Backend| backend.admin_state() == AdminState::Ready && backend.weight() > 0;
         // A sticky client uses one target, so each other one can replace it.
         let has_next_target =
             pool.balance.is_sticky() && pool.targets.len() + pool.fallback.len() > 1;
@@ -324,31 +325,35 @@ impl Service {
     /// to a backup instead of the primary. Only for a service that allows one writer, which is one
     /// that closes connections both when a backend goes down and when one returns. `false` while
     /// either node lacks a verdict.
-    pub(crate) fn has_other_writer(&self, settings: &ServiceSettings, holder: MemberId) -> bool {
+    pub(crate) fn holder_uses_other_backends(
+        &self,
+        settings: &ServiceSettings,
+        holder: MemberId,
+    ) -> bool {
         if !(settings.closes_when_backend_down && settings.closes_when_backend_returns) {
             return false;
         }
         let group_in_use = |verdict: &dyn Fn(&Backend) -> Verdict| {
             let has = |group: &[&Backend], wanted| {
                 group.iter().any(|backend| {
-                    backend.admin() == AdminState::Ready && verdict(backend) == wanted
+                    backend.admin_state() == AdminState::Ready && verdict(backend) == wanted
                 })
             };
-            let mut groups = self.groups().enumerate();
+            let mut groups = self.backend_groups_in_failover_order().enumerate();
             let (index, group) = groups
                 .find(|(_, group)| has(group, Verdict::Up) || has(group, Verdict::Unknown))?;
             has(&group, Verdict::Up).then_some(index)
         };
         let own = group_in_use(&Backend::verdict);
-        let theirs = group_in_use(&|backend| backend.views().get(holder));
+        let theirs = group_in_use(&|backend| backend.member_verdicts().get(holder));
         own.zip(theirs).is_some_and(|(own, theirs)| own != theirs)
     }
 }
 
-fn pool_of(backends: &[&Backend], service: &ServiceSettings) -> Pool {
+fn build_pool_from_backends(backends: &[&Backend], service: &ServiceSettings) -> Pool {
     let balance = service.balance;
     let instances = if balance.needs_client_address() {
-        number_instances(backends)
+        number_endpoints_per_ip(backends)
     } else {
         BTreeMap::new()
     };
@@ -377,10 +382,12 @@ fn pool_of(backends: &[&Backend], service: &ServiceSettings) -> Pool {
                     is_unchecked: false,
                 }]
             }
-            _ if balance.needs_client_address() => hashed_parts(backend, service.is_udp),
-            _ => parts(backend, balance),
+            _ if balance.needs_client_address() => {
+                split_weight_for_source_hash(backend, service.is_udp)
+            }
+            _ => split_weight_among_addresses(backend, balance),
         };
-        let mut last_resorts = backend.last_resorts();
+        let mut last_resorts = backend.fallback_addresses();
         last_resorts.retain(|address| parts.iter().all(|part| part.address != *address));
         fallback.extend(last_resorts.into_iter().map(target));
         for part in parts {
@@ -396,7 +403,7 @@ fn pool_of(backends: &[&Backend], service: &ServiceSettings) -> Pool {
     }
     Pool {
         balance,
-        targets: with_whole_weights(&targets, balance),
+        targets: scale_weights_to_integers(&targets, balance),
         fallback,
         has_unchecked,
         ..Pool::default()
@@ -414,15 +421,15 @@ struct Part {
 ///
 /// With `balance = "first"` unchecked addresses stay in the list, so that it doesn't matter which
 /// check ends first. An ejected address stays, too.
-fn parts(backend: &Backend, balance: Balance) -> Vec<Part> {
-    let keeps_places = balance.is_sticky() && backend.admin() == AdminState::Ready;
+fn split_weight_among_addresses(backend: &Backend, balance: Balance) -> Vec<Part> {
+    let keeps_places = balance.is_sticky() && backend.admin_state() == AdminState::Ready;
     let is_unchecked = |endpoint: &Endpoint| keeps_places && endpoint.verdict() == Verdict::Unknown;
-    let mut checked = backend.targets();
+    let mut checked = backend.weighted_addresses();
     let endpoints = backend.endpoints().iter();
-    if balance.waits_for_verdict() {
+    if balance.keeps_backend_until_marked_down() {
         checked.extend(
             backend
-                .last_resorts()
+                .fallback_addresses()
                 .into_iter()
                 .map(|address| (address, 1.0)),
         );
@@ -456,11 +463,11 @@ fn parts(backend: &Backend, balance: Balance) -> Vec<Part> {
 /// An address keeps its clients while it is unchecked, or ejected by a failed connection. Only UDP
 /// leaves an ejected one, because most sessions don't get the ICMP error. An address that is down
 /// doesn't pass its fraction on to the others: they would draw clients from healthy servers.
-fn hashed_parts(backend: &Backend, is_udp: bool) -> Vec<Part> {
+fn split_weight_for_source_hash(backend: &Backend, is_udp: bool) -> Vec<Part> {
     let has_clients = |endpoint: &&Endpoint| match endpoint.verdict() {
-        _ if backend.admin() != AdminState::Ready => false,
-        Verdict::Up if is_udp => endpoint.is_used(),
-        Verdict::Up => endpoint.accepts_connections(),
+        _ if backend.admin_state() != AdminState::Ready => false,
+        Verdict::Up if is_udp => endpoint.is_usable(),
+        Verdict::Up => endpoint.is_allowed_by_agent(),
         Verdict::Unknown => true,
         Verdict::Down => false,
     };
@@ -477,7 +484,7 @@ fn hashed_parts(backend: &Backend, is_udp: bool) -> Vec<Part> {
         .sum();
     let part = |endpoint: &Endpoint| {
         let address = endpoint.address().unwrap_or(UNRESOLVED);
-        let fraction = f64::from(endpoint.share) / shares * endpoint.part();
+        let fraction = f64::from(endpoint.share) / shares * endpoint.share_factor();
         Part {
             address,
             fraction,
@@ -489,7 +496,7 @@ fn hashed_parts(backend: &Backend, is_udp: bool) -> Vec<Part> {
 
 /// Numbers the backend addresses that share an IP address, from 0; see [`PoolTarget::instance`].
 /// Those that are down count too, so that the others keep their numbers.
-fn number_instances(backends: &[&Backend]) -> BTreeMap<EndpointId, u16> {
+fn number_endpoints_per_ip(backends: &[&Backend]) -> BTreeMap<EndpointId, u16> {
     let mut counts = BTreeMap::<IpAddr, u16>::new();
     let mut instances = BTreeMap::new();
     for backend in backends {
@@ -503,7 +510,7 @@ fn number_instances(backends: &[&Backend]) -> BTreeMap<EndpointId, u16> {
 }
 
 /// Scales fractional weights to integers, which the proxy needs.
-fn with_whole_weights(targets: &[(PoolTarget, f64)], balance: Balance) -> Vec<PoolTarget> {
+fn scale_weights_to_integers(targets: &[(PoolTarget, f64)], balance: Balance) -> Vec<PoolTarget> {
     /// The largest weight after scaling. 240 has many divisors, so that a backend with two to six
     /// addresses gets exactly as many connections as one with one address.
     const LARGEST: f64 = 240.0;
@@ -569,9 +576,9 @@ mod tests {
                 let run = CheckRun::regular(Some(address), success, Time::ZERO);
                 service.record_check(position, &run, me);
             }
-            service.record_views(holder, &verdicts);
+            service.record_member_verdicts(holder, &verdicts);
             assert_eq!(
-                service.has_other_writer(settings, holder),
+                service.holder_uses_other_backends(settings, holder),
                 expected,
                 "{verdicts:?}"
             );

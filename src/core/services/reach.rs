@@ -42,14 +42,14 @@ pub(crate) struct Peers<'a> {
 
 impl Peers<'_> {
     /// Whether another running node has this verdict on a backend.
-    fn has_view(self, backend: &Backend, verdict: Verdict) -> bool {
+    fn has_node_with_verdict(self, backend: &Backend, verdict: Verdict) -> bool {
         let mut running = self.members.alive_or_suspect(self.now);
-        running.any(|(id, _)| backend.views().get(id) == verdict)
+        running.any(|(id, _)| backend.member_verdicts().get(id) == verdict)
     }
 
     /// Whether another running node advertises that its health checks of the backend at `position`
     /// pass reliably: none has failed or been late for five minutes, or since its start.
-    fn has_steady_node(self, service: &Service, position: usize) -> bool {
+    fn has_node_with_steady_checks(self, service: &Service, position: usize) -> bool {
         self.members.alive_or_suspect(self.now).any(|(_, member)| {
             let theirs = member.advertisement();
             let steady = &theirs.extension.steady_backends;
@@ -59,7 +59,12 @@ impl Peers<'_> {
 
     /// Whether `member` advertises that it has lost the backend at `position`: the backend's health
     /// checks keep failing there while they pass on another node.
-    pub(crate) fn has_lost(self, member: MemberId, service: &Service, position: usize) -> bool {
+    pub(crate) fn has_member_lost_backend(
+        self,
+        member: MemberId,
+        service: &Service,
+        position: usize,
+    ) -> bool {
         self.members.get(member).is_some_and(|member| {
             let theirs = member.advertisement();
             let lost = &theirs.extension.lost_backends;
@@ -80,27 +85,27 @@ pub(super) struct Losses {
 impl Service {
     /// Decides which of the service's backends this node has *lost*: those whose health checks have
     /// failed here for 15 s while they pass on another node. Returns whether anything has changed.
-    pub(super) fn update_losses(&mut self, peers: Peers<'_>) -> bool {
+    pub(super) fn update_lost_backends(&mut self, peers: Peers<'_>) -> bool {
         let before = std::mem::take(&mut self.losses);
         if self.tally.disputed == 0 && self.tally.lost == 0 {
             return self.losses != before;
         }
         let mut has_changed = false;
         for position in 0..self.backends.len() {
-            let is_lost = self.is_lost(position, peers);
+            let is_lost = self.should_count_as_lost(position, peers);
             if is_lost != self.backends[position].is_lost {
                 self.change_backend(position, |backend| backend.is_lost = is_lost);
                 has_changed = true;
             }
         }
         let is_lost = |position: usize| self.backends[position].is_lost;
-        let counted = self.counted_backends(is_lost, peers);
+        let counted = self.backends_in_use_on_any_node(is_lost, peers);
         let is_pending = counted.iter().any(|position| {
             let backend = &self.backends[*position];
             !backend.is_lost && backend.fails_checks() && !backend.has_failed_for(LOSS_TIME)
         });
         self.losses = Losses {
-            reach: count_lost(&counted, is_lost),
+            reach: count_lost_backends(&counted, is_lost),
             is_pending,
         };
         has_changed || self.losses != before
@@ -109,12 +114,14 @@ impl Service {
     /// Whether the backend at `position` has to count as lost on this node. That begins when its
     /// health checks have failed here for 15 s while they pass reliably on another node. It ends
     /// when the backend is up here, or down for the others.
-    fn is_lost(&self, position: usize, peers: Peers<'_>) -> bool {
+    fn should_count_as_lost(&self, position: usize, peers: Peers<'_>) -> bool {
         let backend = &self.backends[position];
         if backend.verdict() != Verdict::Down {
             return false;
         }
-        if peers.has_view(backend, Verdict::Down) && !peers.has_view(backend, Verdict::Up) {
+        if peers.has_node_with_verdict(backend, Verdict::Down)
+            && !peers.has_node_with_verdict(backend, Verdict::Up)
+        {
             // The backend is down for the others, too. Missing views end no loss: a reload drops them.
             return false;
         }
@@ -124,7 +131,7 @@ impl Service {
         }
         backend.has_failed_for(LOSS_TIME)
             && !self.is_tested_only_here(backend)
-            && peers.has_steady_node(self, position)
+            && peers.has_node_with_steady_checks(self, position)
     }
 
     /// Whether a backend's checks fail at a port that only the node with the clients tests. Their
@@ -139,16 +146,20 @@ impl Service {
     /// The positions of the backends that would get clients on some node: the regular backends that
     /// are up on any node, or else the first such `backup`. So a node that has lost all regular
     /// backends gains no priority by reaching a backup.
-    fn counted_backends(&self, is_lost: impl Fn(usize) -> bool, peers: Peers<'_>) -> Vec<usize> {
+    fn backends_in_use_on_any_node(
+        &self,
+        is_lost: impl Fn(usize) -> bool,
+        peers: Peers<'_>,
+    ) -> Vec<usize> {
         let mut counted = Vec::new();
         let mut first_backup = None;
         for (position, backend) in self.backends.iter().enumerate() {
-            let is_in_service = backend.admin() == AdminState::Ready
+            let is_in_service = backend.admin_state() == AdminState::Ready
                 && backend.weight() > 0
                 && !backend.is_drained_by_agent();
             let is_up_somewhere = backend.verdict() == Verdict::Up
                 || is_lost(position)
-                || peers.has_view(backend, Verdict::Up);
+                || peers.has_node_with_verdict(backend, Verdict::Up);
             if !is_in_service || !is_up_somewhere {
                 continue;
             }
@@ -157,7 +168,9 @@ impl Service {
                 continue;
             }
             counted.push(position);
-            if self.balance.waits_for_verdict() && backend.settings().max_connections.is_none() {
+            if self.balance.keeps_backend_until_marked_down()
+                && backend.settings().max_connections.is_none()
+            {
                 // With `balance = "first"` this backend takes all further clients.
                 break;
             }
@@ -170,26 +183,26 @@ impl Service {
 
     /// How many of the service's backends would get clients on some node, and how many of these
     /// fail their checks on this node but not on another, as of the last update.
-    pub(crate) fn reach(&self) -> Reach {
+    pub(crate) fn backend_reach(&self) -> Reach {
         self.losses.reach
     }
 
     /// How many of the service's backends would get clients on some node, and how many of these
     /// `member` advertises as lost, because their checks fail there but not on another node.
-    pub(crate) fn reach_of(&self, member: MemberId, peers: Peers<'_>) -> Reach {
-        let is_lost = |position| peers.has_lost(member, self, position);
-        count_lost(&self.counted_backends(is_lost, peers), is_lost)
+    pub(crate) fn backend_reach_of(&self, member: MemberId, peers: Peers<'_>) -> Reach {
+        let is_lost = |position| peers.has_member_lost_backend(member, self, position);
+        count_lost_backends(&self.backends_in_use_on_any_node(is_lost, peers), is_lost)
     }
 
     /// Whether a backend is down on this node and up on another, but for less than the 15 s after
     /// which that lowers this node's priority.
-    pub(crate) fn has_pending_loss(&self) -> bool {
+    pub(crate) fn may_lose_backend_soon(&self) -> bool {
         self.losses.is_pending
     }
 
     /// Adds the backends to `set` whose health checks keep failing on this node while they pass on
     /// another.
-    pub(super) fn collect_lost(&self, set: &mut BackendSet) {
+    pub(super) fn collect_lost_backends(&self, set: &mut BackendSet) {
         if self.tally.lost == 0 {
             return;
         }
@@ -202,15 +215,15 @@ impl Service {
 
     /// Adds the backends to `set` that are down on another node, while their health checks have
     /// passed here for 15 s and none has failed or been late lately.
-    pub(super) fn collect_steady(&self, set: &mut BackendSet, peers: Peers<'_>) {
+    pub(super) fn collect_steady_backends(&self, set: &mut BackendSet, peers: Peers<'_>) {
         if self.tally.disputed == 0 {
             return;
         }
         for (position, backend) in self.backends.iter().enumerate() {
             // A node is steady from its start, so its checks also have to cover the time of the loss.
-            if peers.has_view(backend, Verdict::Down)
+            if peers.has_node_with_verdict(backend, Verdict::Down)
                 && backend.is_usable()
-                && backend.is_steady(peers.now)
+                && backend.has_steady_checks(peers.now)
                 && backend.has_passed_since(peers.now - LOSS_TIME)
             {
                 set.insert(self.id, position);
@@ -221,7 +234,7 @@ impl Service {
 
 /// Counts the backends at the positions in `counted`, and those among them for which `is_lost` is
 /// true.
-fn count_lost(counted: &[usize], is_lost: impl Fn(usize) -> bool) -> Reach {
+fn count_lost_backends(counted: &[usize], is_lost: impl Fn(usize) -> bool) -> Reach {
     let lost = counted.iter().filter(|position| is_lost(**position));
     Reach {
         total: counted.len() as u32,

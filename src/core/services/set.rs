@@ -43,7 +43,7 @@ struct Positions {
 }
 
 impl Positions {
-    fn of(list: &[Service]) -> Arc<Self> {
+    fn from_services(list: &[Service]) -> Arc<Self> {
         let mut positions = Self::default();
         for (at, service) in list.iter().enumerate() {
             positions.services.insert(service.id(), at);
@@ -65,7 +65,7 @@ impl Services {
         let list: Vec<_> = settings.services.iter().map(Service::new).collect();
         Self {
             me: settings.me,
-            positions: Positions::of(&list),
+            positions: Positions::from_services(&list),
             list,
             checks: checks.collect(),
             ..Self::default()
@@ -77,8 +77,10 @@ impl Services {
         // After an upgrade, `self` comes from the old daemon's saved state, which has neither the
         // node's id nor the index nor the counts of backends.
         self.me = settings.me;
-        self.positions = Positions::of(&self.list);
-        self.list.iter_mut().for_each(Service::count_backends);
+        self.positions = Positions::from_services(&self.list);
+        self.list
+            .iter_mut()
+            .for_each(Service::recount_backend_states);
         let tracked = settings
             .vips
             .iter()
@@ -94,7 +96,7 @@ impl Services {
         // The driver opens the listeners of a new service before the reload. So a new service
         // listens if all present ones do.
         let listening = self.are_listening();
-        let sweep_complete = self.is_round_complete();
+        let sweep_complete = self.is_sweep_complete();
         let mut before: BTreeMap<_, _> = self
             .list
             .drain(..)
@@ -102,11 +104,11 @@ impl Services {
             .collect();
         for settings in &settings.services {
             self.list.push(match before.remove(&settings.id) {
-                Some(service) => service.reloaded(settings, self.me),
-                None => Service::added(settings, listening, sweep_complete),
+                Some(service) => service.with_new_settings(settings, self.me),
+                None => Service::added_by_reload(settings, listening, sweep_complete),
             });
         }
-        self.positions = Positions::of(&self.list);
+        self.positions = Positions::from_services(&self.list);
         let mut before = std::mem::take(&mut self.checks);
         for CheckSettings { id, rise, fall } in &settings.checks {
             let mut check = before.remove(id).unwrap_or_default();
@@ -115,7 +117,7 @@ impl Services {
         }
     }
 
-    pub(crate) fn record_addresses(
+    pub(crate) fn record_dns_lookup(
         &mut self,
         id: BackendId,
         name: &str,
@@ -124,11 +126,11 @@ impl Services {
         effects: &mut Effects,
     ) {
         let me = self.me;
-        report(
+        report_backend_change(
             id,
             self.change_backend(id, |backend| {
                 backend.lookup_failure = failure;
-                backend.resolve(name, addresses, me)
+                backend.apply_resolved_addresses(name, addresses, me)
             })
             .flatten(),
             effects,
@@ -146,11 +148,11 @@ impl Services {
         };
         let service = &mut self.list[service];
         let tally = service.tally;
-        report(id, service.record_check(position, run, self.me), effects);
+        report_backend_change(id, service.record_check(position, run, self.me), effects);
         effects.wakes_all_vips |= service.tally != tally;
     }
 
-    pub(crate) fn record_advice(
+    pub(crate) fn record_agent_report(
         &mut self,
         id: BackendId,
         address: SocketAddr,
@@ -169,10 +171,10 @@ impl Services {
                 return None;
             }
             backend.record_agent_failure(address, failure);
-            backend.advise(address, advice, self.me)
+            backend.record_agent_report(address, advice, self.me)
         });
         service.is_changed_by_agent |= service.is_healthy() != was_healthy;
-        report(id, change, effects);
+        report_backend_change(id, change, effects);
     }
 
     /// Ejects a backend's address after a client's connection to it has failed, so that other
@@ -182,7 +184,7 @@ impl Services {
     /// If that was the service's last usable backend, all backends that still count as up are
     /// checked. Only the VIP's holder has clients, so their failures can't be compared with other
     /// nodes. Its health checks can.
-    pub(crate) fn eject(
+    pub(crate) fn eject_after_failed_connect(
         &mut self,
         id: BackendId,
         address: SocketAddr,
@@ -201,7 +203,7 @@ impl Services {
                 // port. Other nodes can only repeat the health check, and otherwise
                 // its success there doesn't show that the fault is this node's.
                 if !backend.settings().has_indirect_check {
-                    backend.record_attempt(Some(address), true, now);
+                    backend.record_check_or_connect_time(Some(address), true, now);
                 }
             });
             effects.push(Output::PoolsChanged);
@@ -218,7 +220,7 @@ impl Services {
                         .map(Backend::id),
                 );
             }
-            effects.check_backends(checked);
+            effects.request_health_checks(checked);
         }
     }
 
@@ -234,14 +236,14 @@ impl Services {
         if self.change_backend(id, |backend| backend.record_overdue_connect(address)) == Some(true)
         {
             effects.push(Output::PoolsChanged);
-            effects.check_backends([id]);
+            effects.request_health_checks([id]);
         }
     }
 
     /// Records that a client has been connected to a backend's address. If the address was avoided
     /// after a failed or slow connect, it is used again. So a service doesn't count as failed on a
     /// node that keeps connecting clients.
-    pub(crate) fn record_connection(
+    pub(crate) fn record_successful_connect(
         &mut self,
         id: BackendId,
         address: SocketAddr,
@@ -253,7 +255,9 @@ impl Services {
         };
         let service = &mut self.list[service];
         let tally = service.tally;
-        if service.change_backend(position, |backend| backend.record_connection(address, now)) {
+        if service.change_backend(position, |backend| {
+            backend.record_successful_connect(address, now)
+        }) {
             effects.push(Output::PoolsChanged);
         }
         effects.wakes_all_vips |= service.tally != tally;
@@ -261,7 +265,7 @@ impl Services {
 
     /// Records another member's verdicts on a service's backends. A backend is checked at once if
     /// its new verdict differs from this node's.
-    pub(crate) fn record_views(
+    pub(crate) fn record_member_verdicts(
         &mut self,
         member: MemberId,
         id: ServiceId,
@@ -271,13 +275,13 @@ impl Services {
         let Some(service) = self.get_mut(id) else {
             return;
         };
-        let differing = service.record_views(member, verdicts);
+        let differing = service.record_member_verdicts(member, verdicts);
         effects.revision += 1;
-        effects.check_backends(differing);
+        effects.request_health_checks(differing);
     }
 
     /// Records the result of a `[[check]]`, with the number in its file if it reads one.
-    pub(crate) fn record_check(
+    pub(crate) fn record_check_result(
         &mut self,
         id: CheckId,
         failure: Option<CommandFailure>,
@@ -286,7 +290,7 @@ impl Services {
     ) {
         if let Some(check) = self.checks.get_mut(&id) {
             let before = (check.verdict(), check.number);
-            check.record(failure.is_none());
+            check.record_result(failure.is_none());
             check.failure = failure.map(Box::new).or(check.failure.take());
             effects.revision += u64::from(std::mem::replace(&mut check.number, number) != number);
             effects.wakes_all_vips |= (check.verdict(), number) != before;
@@ -294,7 +298,7 @@ impl Services {
     }
 
     /// Records when the latest run of a `[[check]]` began, and whether it has passed.
-    pub(crate) fn record_run(
+    pub(crate) fn record_check_run(
         &mut self,
         id: CheckId,
         passes: bool,
@@ -313,7 +317,7 @@ impl Services {
     /// due.
     pub(crate) fn update(&mut self, now: Time, effects: &mut Effects) {
         if std::mem::take(&mut self.is_check_due) {
-            self.check_now(|_| true, effects);
+            self.check_backends_now(|_| true, effects);
         }
         if self.slow_start_deadline().is_some_and(|at| at <= now) {
             for service in self
@@ -329,9 +333,9 @@ impl Services {
 
     /// Decides for each service which backends this node has *lost*: those whose health checks have
     /// failed here for 15 s while they pass on another node.
-    pub(crate) fn update_losses(&mut self, peers: Peers<'_>, effects: &mut Effects) {
+    pub(crate) fn update_lost_backends(&mut self, peers: Peers<'_>, effects: &mut Effects) {
         for service in &mut self.list {
-            if service.update_losses(peers) {
+            if service.update_lost_backends(peers) {
                 effects.publish_node_change();
             }
         }
@@ -343,7 +347,7 @@ impl Services {
     pub(crate) fn lost_backends(&self) -> BackendSet {
         let mut set = BackendSet::default();
         for service in &self.list {
-            service.collect_lost(&mut set);
+            service.collect_lost_backends(&mut set);
         }
         set
     }
@@ -354,16 +358,16 @@ impl Services {
     pub(crate) fn steady_backends(&self, peers: Peers<'_>) -> BackendSet {
         let mut set = BackendSet::default();
         for service in &self.list {
-            service.collect_steady(&mut set, peers);
+            service.collect_steady_backends(&mut set, peers);
         }
         set
     }
 
     /// How many backends of a tracked service count for its weight, and how many of them are down
     /// on this node but not on another. Both are 0 for a `[[check]]`, which has no backends.
-    pub(crate) fn reach(&self, tracked: Tracked) -> Reach {
+    pub(crate) fn backend_reach(&self, tracked: Tracked) -> Reach {
         match tracked {
-            Tracked::Service(id) => self.get(id).map(Service::reach).unwrap_or_default(),
+            Tracked::Service(id) => self.get(id).map(Service::backend_reach).unwrap_or_default(),
             Tracked::Check(_) => Reach::default(),
         }
     }
@@ -381,18 +385,22 @@ impl Services {
 
     /// Makes the next update order an immediate health check of all backends. That happens once,
     /// however many VIPs ask for it.
-    pub(crate) fn request_checks(&mut self) {
+    pub(crate) fn request_check_of_all_backends(&mut self) {
         self.is_check_due = true;
     }
 
     /// Checks the backends of the selected services at once.
-    pub(crate) fn check_now(&self, is_selected: impl Fn(ServiceId) -> bool, effects: &mut Effects) {
+    pub(crate) fn check_backends_now(
+        &self,
+        is_selected: impl Fn(ServiceId) -> bool,
+        effects: &mut Effects,
+    ) {
         let backends = self
             .list
             .iter()
             .filter(|service| is_selected(service.id()))
             .flat_map(Service::backends);
-        effects.check_backends(backends.map(Backend::id));
+        effects.request_health_checks(backends.map(Backend::id));
     }
 
     /// Checks a service's backends at once, to find out whether a failure on one node affects
@@ -400,25 +408,25 @@ impl Services {
     ///
     /// The other node's clients may have found a UDP port closed, which then fails its checks of
     /// any type. So this node has to test the port, too.
-    pub(crate) fn repeat_checks(&self, id: ServiceId, effects: &mut Effects) {
+    pub(crate) fn recheck_for_comparison(&self, id: ServiceId, effects: &mut Effects) {
         let udp = self.get(id).filter(|service| service.is_udp);
         let backends = udp.into_iter().flat_map(Service::backends);
         for backend in backends.filter(|backend| backend.settings().has_indirect_check) {
-            for (address, _) in backend.targets() {
+            for (address, _) in backend.weighted_addresses() {
                 effects.push(Output::SuspectPort {
                     backend: backend.id(),
                     address,
                 });
             }
         }
-        self.check_now(|service| service == id, effects);
+        self.check_backends_now(|service| service == id, effects);
     }
 
     /// Starts a sweep: an immediate health check of every backend. This node isn't ready to hold
     /// VIPs before all results have arrived.
-    pub(crate) fn start_round(&mut self, effects: &mut Effects) {
-        self.list.iter_mut().for_each(Service::start_round);
-        self.check_now(|_| true, effects);
+    pub(crate) fn start_sweep(&mut self, effects: &mut Effects) {
+        self.list.iter_mut().for_each(Service::start_sweep);
+        self.check_backends_now(|_| true, effects);
     }
 
     pub(crate) fn apply_overrides(
@@ -430,7 +438,8 @@ impl Services {
         for service in &mut self.list {
             let name = service.name.clone();
             service.change_backends(|backend| {
-                let (admin, weight) = overrides.backend(&name, backend.name(), now);
+                let (admin, weight) =
+                    overrides.backend_state_and_weight(&name, backend.name(), now);
                 let Some(change) = backend.apply_override(admin, weight, self.me) else {
                     return;
                 };
@@ -447,7 +456,7 @@ impl Services {
     }
 
     /// Whether this node reaches any backend, or has none configured.
-    pub(crate) fn reaches_backend(&self) -> bool {
+    pub(crate) fn reaches_any_backend(&self) -> bool {
         self.positions.backends.is_empty()
             || self.list.iter().any(|service| service.tally.reached > 0)
     }
@@ -474,8 +483,8 @@ impl Services {
         self.list.iter().all(Service::is_listening)
     }
 
-    pub(crate) fn is_round_complete(&self) -> bool {
-        self.list.iter().all(Service::is_round_complete)
+    pub(crate) fn is_sweep_complete(&self) -> bool {
+        self.list.iter().all(Service::is_sweep_complete)
     }
 
     pub(crate) fn check_result(&self, id: CheckId) -> CheckResult {
@@ -487,7 +496,7 @@ impl Services {
     }
 
     /// The state of a tracked service or check. A service is up while it is healthy.
-    pub(crate) fn result(&self, tracked: Tracked) -> CheckResult {
+    pub(crate) fn tracked_result(&self, tracked: Tracked) -> CheckResult {
         match tracked {
             Tracked::Service(id) => self.get(id).and_then(Service::is_healthy).into(),
             Tracked::Check(id) => self.check_result(id),
@@ -496,7 +505,7 @@ impl Services {
 
     /// Whether `tracked` is a service or check that a reload has added, and that has no result yet.
     pub(crate) fn awaits_first_result(&self, tracked: Tracked) -> bool {
-        self.added.contains(&tracked) && self.result(tracked).verdict == Verdict::Unknown
+        self.added.contains(&tracked) && self.tracked_result(tracked).verdict == Verdict::Unknown
     }
 
     /// The services that a VIP tracks.
@@ -531,7 +540,7 @@ impl Services {
     }
 }
 
-fn report(backend: BackendId, change: Option<VerdictChange>, effects: &mut Effects) {
+fn report_backend_change(backend: BackendId, change: Option<VerdictChange>, effects: &mut Effects) {
     let Some(change) = change else { return };
     effects.advertise_now = true;
     effects.push(Output::PoolsChanged);

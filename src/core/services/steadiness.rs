@@ -48,7 +48,7 @@ impl Steadiness {
     }
 
     /// Whether a check has passed in about the usual time, so that it needn't be recorded.
-    pub(super) fn is_usual(&self, run: &CheckRun<'_>) -> bool {
+    pub(super) fn has_passed_in_usual_time(&self, run: &CheckRun<'_>) -> bool {
         run.failure.is_none()
             && self
                 .usual

@@ -34,16 +34,16 @@ pub(crate) struct Tally {
 
 impl Tally {
     pub(super) fn add(&mut self, backend: &Backend) {
-        self.counts_of(backend).for_each(|count| *count += 1);
+        self.counters_for(backend).for_each(|count| *count += 1);
     }
 
     /// Subtracts a backend from the counts. It has to be in the state in which it was added.
     pub(super) fn remove(&mut self, backend: &Backend) {
-        self.counts_of(backend).for_each(|count| *count -= 1);
+        self.counters_for(backend).for_each(|count| *count -= 1);
     }
 
     /// The counters that include `backend`: one for each state that it is in.
-    fn counts_of(&mut self, backend: &Backend) -> impl Iterator<Item = &mut usize> {
+    fn counters_for(&mut self, backend: &Backend) -> impl Iterator<Item = &mut usize> {
         let counts = [
             (&mut self.usable, backend.is_usable()),
             (&mut self.unchecked, backend.is_unchecked()),
@@ -53,13 +53,13 @@ impl Tally {
                 &mut self.passing,
                 backend.is_usable() && !backend.last_checks_failed(),
             ),
-            (&mut self.awaited, !backend.is_round_complete()),
-            (&mut self.unconfirmed, !backend.is_confirmed()),
+            (&mut self.awaited, !backend.is_sweep_complete()),
+            (&mut self.unconfirmed, !backend.is_verdict_confirmed()),
             (
                 &mut self.starting_slowly,
                 backend.slow_start_deadline().is_some(),
             ),
-            (&mut self.disputed, backend.views().is_disputed()),
+            (&mut self.disputed, backend.member_verdicts().is_disputed()),
             (&mut self.lost, backend.is_lost()),
         ];
         counts

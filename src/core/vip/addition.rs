@@ -50,59 +50,62 @@ impl Addition {
         of_vip: &Situation<'_>,
         outputs: &mut Vec<Output>,
     ) -> bool {
-        let mut situation = self.situation(of_vip);
+        let mut situation = self.election_situation(of_vip);
         situation.own.ineligibility = self
             .ineligibility
             .or((!holds_vip).then_some(Cause::Ineligible));
         self.election.update(&situation);
-        if !holds_vip && self.election.hold().is_some() {
+        if !holds_vip && self.election.hold_start_and_end().is_some() {
             self.election.release(None, Cause::Ineligible, of_vip.now);
         }
-        self.carry_out(situation.vip, outputs);
+        self.carry_out_election_actions(situation.vip, outputs);
         // The VIP's hold and fence last as long as the grants for its other addresses. So the added
         // ones may join only when their grants last as long (R13 of `PROTOCOL.md`).
-        self.election.hold().is_some() && situation.granted_until() >= of_vip.granted_until()
+        self.election.hold_start_and_end().is_some()
+            && situation.granted_until() >= of_vip.granted_until()
     }
 
     /// Passes a report of the guard process about the addresses that a reload has added, such as
     /// the result of a probe, to their election.
-    pub(super) fn record(
+    pub(super) fn record_guard_report(
         &mut self,
         report: VipReport,
         of_vip: &Situation<'_>,
         outputs: &mut Vec<Output>,
     ) {
-        let situation = self.situation(of_vip);
+        let situation = self.election_situation(of_vip);
         let election = &mut self.election;
         match report {
-            VipReport::Link { state, .. } => self.ineligibility = state.ineligibility(),
+            VipReport::Link { state, .. } => self.ineligibility = state.ineligibility_cause(),
             VipReport::Probed {
                 requested_at,
                 competitors,
             } => {
-                election.probe_confirmed(requested_at, &situation);
+                election.handle_probe_confirmed(requested_at, &situation);
                 for mac in competitors {
-                    election.address_probed_by(mac, &situation);
+                    election.handle_foreign_probe(mac, &situation);
                 }
             }
-            VipReport::Answered { mac, by_ip } => election.address_answered(mac, by_ip, &situation),
+            VipReport::Answered { mac, by_ip } => {
+                election.handle_probe_reply(mac, by_ip, &situation)
+            }
             VipReport::Held { until, term } if term == election.term() => {
-                election.hold_confirmed(until, &situation);
+                election.handle_hold_confirmed(until, &situation);
             }
             // A release that is reported during an acquisition belongs to an earlier order.
             VipReport::Released if election.is_acquiring() => {}
             VipReport::Released | VipReport::Expired | VipReport::Removed => {
-                election.hold_ended(Cause::GuardLost, &situation);
+                election.handle_hold_ended(Cause::GuardLost, &situation);
             }
             VipReport::Refused => {
                 // Stay ineligible until the state of the interface is reported again. The next
                 // guard does that at its start, so the attempt is repeated then.
                 self.ineligibility = Some(Cause::AddressRefused);
-                election.hold_ended(Cause::AddressRefused, &situation);
+                election.handle_hold_ended(Cause::AddressRefused, &situation);
             }
             _ => {}
         }
-        self.carry_out(situation.vip, outputs);
+        self.carry_out_election_actions(situation.vip, outputs);
     }
 
     /// Requests the other nodes' votes for the addresses that a reload has added, or gives the
@@ -111,29 +114,35 @@ impl Addition {
         if std::mem::take(&mut self.has_released) {
             self.addresses
                 .iter()
-                .for_each(|address| quorum.return_vote(*address));
+                .for_each(|address| quorum.give_back_votes(*address));
         }
-        quorum.set_intent(&self.addresses, self.election.intent(), (vip, NO_TERM), now);
+        quorum.set_vote_intent(
+            &self.addresses,
+            self.election.vote_intent(),
+            (vip, NO_TERM),
+            now,
+        );
     }
 
     /// Whether this node neither has nor tries to acquire the addresses that a reload has added:
     /// the guard process has no order for them, and no votes are requested.
     pub(super) fn is_idle(&self) -> bool {
-        self.election.public_state() != VipState::Active && self.election.intent() == Intent::None
+        self.election.vrrp_state() != VipState::Active
+            && self.election.vote_intent() == Intent::None
     }
 
     /// The input for the election of the addresses that a reload has added. It is a copy of the
     /// VIP's own input, with these addresses and a second id. No member advertises that id, so only
     /// probes and votes decide this election.
-    fn situation<'a>(&self, of_vip: &Situation<'a>) -> Situation<'a> {
+    fn election_situation<'a>(&self, of_vip: &Situation<'a>) -> Situation<'a> {
         Situation {
-            vip: of_vip.vip.counterpart(),
+            vip: of_vip.vip.id_for_added_addresses(),
             addresses: Arc::clone(&self.addresses),
             ..of_vip.clone()
         }
     }
 
-    fn carry_out(&mut self, id: VipId, outputs: &mut Vec<Output>) {
+    fn carry_out_election_actions(&mut self, id: VipId, outputs: &mut Vec<Output>) {
         for action in self.election.take_actions() {
             match action {
                 ElectionAction::Order(order) => outputs.push(Output::Order(id, order)),

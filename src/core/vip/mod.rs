@@ -28,7 +28,7 @@ use crate::election::quorum::{Intent, Quorum};
 use crate::election::{self, Election, ElectionAction, SavedElection, Situation};
 use crate::event::{Claimant, Output};
 use crate::guard::{Reset, Ring, Shares, VipOrder, VipReport};
-use crate::members::suspect_after;
+use crate::members::silence_until_suspect;
 use crate::model::timing::LONGEST_SLEEP;
 use crate::model::{
     Cause, HandOverRefusal, Holder, Indicator, LinkState, Mac, MemberId, Message, Resignation,
@@ -105,7 +105,7 @@ impl VipInstance {
             addresses: settings.addresses.as_slice().into(),
             addition: None,
             candidate: Candidate::new(settings),
-            election: Election::after_term(last_term),
+            election: Election::starting_after_term(last_term),
             ring_view: RingView::default(),
             presence: Presence::ABSENT,
             resets: Resets::default(),
@@ -124,7 +124,7 @@ impl VipInstance {
     /// the VIP's addresses was renewed.
     pub(crate) fn save(&self, context: &Context<'_>) -> SavedVip {
         SavedVip {
-            election: self.election.save(&self.situation(context)),
+            election: self.election.save(&self.election_situation(context)),
             addresses: Some(self.addresses.to_vec()),
             candidate: self.candidate.save(),
             ring_view: self.ring_view.clone(),
@@ -169,7 +169,7 @@ impl VipInstance {
             configured.partition(|address| self.addresses.contains(address));
         if kept.is_empty() && !added.is_empty() {
             kept = std::mem::take(&mut added);
-            self.election.replace_addresses(now);
+            self.election.handle_replaced_addresses(now);
         }
         self.addresses = kept.into();
         self.addition = (!added.is_empty()).then(|| Addition::new(added.into()));
@@ -177,11 +177,11 @@ impl VipInstance {
 
     /// Lets a holder acquire the addresses that a reload has added, and then makes them part of the
     /// VIP (R22 of `PROTOCOL.md`).
-    fn update_addition(&mut self, context: &Context<'_>) {
+    fn update_added_addresses(&mut self, context: &Context<'_>) {
         let Some(mut addition) = self.addition.take() else {
             return;
         };
-        let situation = self.situation(context);
+        let situation = self.election_situation(context);
         let is_acquired = addition.update(self.is_holding(), &situation, &mut self.outputs);
         // A backup keeps the added addresses apart until all members have its configuration. It
         // acquires a VIP's addresses all together, and one that another node still has in another
@@ -190,7 +190,8 @@ impl VipInstance {
         let mut members = context.members.alive_or_suspect(context.now);
         let own_config = context.node.settings.config;
         let is_rolled_out = members.all(|(_, member)| member.advertisement().config == own_config);
-        let is_backup = self.state() != VipState::Active && !self.election.is_attempting();
+        let is_backup =
+            self.state() != VipState::Active && !self.election.is_claiming_or_acquiring();
         let may_join = is_rolled_out || self.settings().is_all_active;
         if is_acquired || is_backup && addition.is_idle() && may_join {
             self.addresses = self.settings().addresses.as_slice().into();
@@ -201,27 +202,31 @@ impl VipInstance {
 
     /// Handles a report of the guard process about the addresses that a reload has added to the
     /// VIP.
-    pub(crate) fn record_addition(&mut self, report: VipReport, context: &Context<'_>) {
-        let situation = self.situation(context);
+    pub(crate) fn record_report_on_added_addresses(
+        &mut self,
+        report: VipReport,
+        context: &Context<'_>,
+    ) {
+        let situation = self.election_situation(context);
         if let Some(addition) = &mut self.addition {
-            addition.record(report, &situation, &mut self.outputs);
+            addition.record_guard_report(report, &situation, &mut self.outputs);
         }
     }
 
     /// Requests the votes that this VIP's elections need, and gives back those that they don't.
     pub(crate) fn update_votes(&mut self, quorum: &mut Quorum, now: Time) {
         let id = self.id();
-        let intent = self.election.intent();
+        let intent = self.election.vote_intent();
         let term = self
             .term()
             .saturating_add((intent == Intent::Acquire).into());
-        quorum.set_intent(&self.addresses, intent, (id, term), now);
+        quorum.set_vote_intent(&self.addresses, intent, (id, term), now);
         if let Some(addition) = &mut self.addition {
             addition.update_votes(id, quorum, now);
         }
     }
 
-    pub(crate) fn situation<'a>(&self, context: &Context<'a>) -> Situation<'a> {
+    pub(crate) fn election_situation<'a>(&self, context: &Context<'a>) -> Situation<'a> {
         let Context {
             now,
             me,
@@ -233,7 +238,7 @@ impl VipInstance {
             vip: self.id(),
             addresses: Arc::clone(&self.addresses),
             me,
-            own: self.candidate.own(context),
+            own: self.candidate.election_input(context),
             members,
             quorum: node.quorum.as_ref(),
             timing: node.timing,
@@ -250,13 +255,13 @@ impl VipInstance {
 
     /// Returns this node's present results for the VIP's gateway, default routes, ports and
     /// listeners. Empty on a witness, a node that only votes.
-    pub(crate) fn measure(&mut self, context: &Context<'_>) -> Vec<Sample> {
+    pub(crate) fn measure_indicators(&mut self, context: &Context<'_>) -> Vec<Sample> {
         // The guard of a witness has no VIPs, so it reports neither their interfaces nor their gateways.
         if context.node.settings.witness {
             return Vec::new();
         }
         let term = self.is_holding().then_some(self.term());
-        self.candidate.measure(term, context)
+        self.candidate.measure_indicators(term, context)
     }
 
     /// Makes this VIP's decisions for one round of the control loop: rank, election, hand-over, and
@@ -267,11 +272,11 @@ impl VipInstance {
             .candidate
             .update(self.state(), self.is_holding(), context);
         self.outputs.extend(order);
-        self.in_election(context, Election::update);
+        self.run_election_step(context, Election::update);
         self.hand_over_refusal = None;
         if self.is_holding() {
             let held_for = self.election.held_for(context.now);
-            match policy::decide(
+            match policy::decide_hand_over(
                 &self.candidate,
                 self.term(),
                 held_for,
@@ -283,15 +288,15 @@ impl VipInstance {
                     if let Some(to) = successor {
                         self.candidate.record_hand_over(to, context);
                     }
-                    self.in_election(context, |election, _| {
+                    self.run_election_step(context, |election, _| {
                         election.release(successor, cause, context.now);
                     });
                 }
             }
         }
-        self.update_addition(context);
-        self.update_presence(context);
-        let role = self.role(context);
+        self.update_added_addresses(context);
+        self.update_address_state(context);
+        let role = self.ring_role(context);
         let holder = self.holder(context);
         self.ring_view.update(
             &self.candidate.settings,
@@ -300,32 +305,32 @@ impl VipInstance {
             context,
             &mut self.outputs,
         );
-        self.order_resets(context);
+        self.order_connection_resets(context);
         if self.defends_at.take_if(|at| context.now >= *at).is_some() {
-            self.announce(false);
+            self.request_announcement(false);
         }
         // Announce only after the ring is updated. In a split brain the ring has to include the
         // other holder before the announcement brings its clients here.
         if let Some(restart) = self.announcement.take()
             && self.is_holding()
         {
-            self.order(VipOrder::Announce { restart });
+            self.send_order_to_guard(VipOrder::Announce { restart });
         }
     }
 
     /// Runs `step` on the VIP's election, and carries out the actions that the election then asks
     /// for.
-    pub(crate) fn in_election<T>(
+    pub(crate) fn run_election_step<T>(
         &mut self,
         context: &Context<'_>,
         step: impl FnOnce(&mut Election, &Situation<'_>) -> T,
     ) -> T {
-        let situation = self.situation(context);
+        let situation = self.election_situation(context);
         let result = step(&mut self.election, &situation);
         for action in self.election.take_actions() {
             match action {
-                ElectionAction::Order(order) => self.order(order),
-                ElectionAction::Release { drain } => self.release(drain, context),
+                ElectionAction::Order(order) => self.send_order_to_guard(order),
+                ElectionAction::Release { drain } => self.release_addresses(drain, context),
                 ElectionAction::Query(to) => self.outputs.push(Output::Send {
                     to,
                     message: Message::Query,
@@ -341,7 +346,7 @@ impl VipInstance {
                 ElectionAction::Transition(transition) => {
                     if transition.to == VipState::Active {
                         self.candidate.begin_hold(context);
-                        self.resets.record_gap();
+                        self.resets.record_addresses_were_missing();
                         self.presence = Presence::Holding;
                         self.released = None;
                     } else if transition.from == VipState::Active {
@@ -357,23 +362,23 @@ impl VipInstance {
         result
     }
 
-    fn order(&mut self, order: VipOrder) {
+    fn send_order_to_guard(&mut self, order: VipOrder) {
         self.outputs.push(Output::Order(self.id(), order));
     }
 
     /// Orders the guard process to remove the VIP's addresses from the interface. If connections
     /// may continue here, the addresses are hidden instead: they stay, but without ARP or ND
     /// replies.
-    fn release(&mut self, is_planned: bool, context: &Context<'_>) {
-        self.presence = self
-            .presence
-            .after_release(is_planned, self.facts(context), context);
-        self.order(VipOrder::Release {
-            drain: self.is_hidden(),
+    fn release_addresses(&mut self, is_planned: bool, context: &Context<'_>) {
+        self.presence =
+            self.presence
+                .after_release(is_planned, self.presence_inputs(context), context);
+        self.send_order_to_guard(VipOrder::Release {
+            drain: self.has_hidden_addresses(),
         });
     }
 
-    fn facts(&self, context: &Context<'_>) -> Facts<'_> {
+    fn presence_inputs(&self, context: &Context<'_>) -> Facts<'_> {
         let ineligibility = self.candidate.ineligibility;
         Facts {
             vip: self.settings(),
@@ -383,22 +388,24 @@ impl VipInstance {
             may_serve: self.settings().is_all_active
                 && ineligibility.is_none()
                 && !self.ring_view.is_refused,
-            ring_works: self.ring_view.works(),
+            ring_works: self.ring_view.can_pass_packets(),
             awaits_holder: self.ring_view.awaits_holder,
             released: self.released,
         }
     }
 
-    fn update_presence(&mut self, context: &Context<'_>) {
+    fn update_address_state(&mut self, context: &Context<'_>) {
         let now = context.now;
         let since = self.attempting_since.unwrap_or(now);
-        self.attempting_since = self.election.is_attempting().then_some(since);
+        self.attempting_since = self.election.is_claiming_or_acquiring().then_some(since);
         // Wait while the guard has an order for a hold, because a release would cancel that order.
         if self.election.is_acquiring() {
             return;
         }
-        let was_hidden = self.is_hidden();
-        if self.election.is_attempting() && now.since(since) >= context.node.timing.stale_time() {
+        let was_hidden = self.has_hidden_addresses();
+        if self.election.is_claiming_or_acquiring()
+            && now.since(since) >= context.node.timing.max_stale_address_time()
+        {
             // Hidden addresses delay this node's own takeover: it gets no ICMP reply from them, so
             // it can't tell forged ARP replies from those of a real holder (R16 of `PROTOCOL.md`).
             if was_hidden {
@@ -407,66 +414,71 @@ impl VipInstance {
         } else {
             let mut presence = std::mem::replace(&mut self.presence, Presence::ABSENT);
             let mut outputs = Vec::new();
-            presence.update(&self.resets, self.facts(context), context, &mut outputs);
+            presence.update(
+                &self.resets,
+                self.presence_inputs(context),
+                context,
+                &mut outputs,
+            );
             self.presence = presence;
             self.outputs.append(&mut outputs);
         }
-        if self.is_hidden() != was_hidden {
-            self.order(VipOrder::Release { drain: !was_hidden });
+        if self.has_hidden_addresses() != was_hidden {
+            self.send_order_to_guard(VipOrder::Release { drain: !was_hidden });
         }
     }
 
-    fn order_resets(&mut self, context: &Context<'_>) {
+    fn order_connection_resets(&mut self, context: &Context<'_>) {
         if self.election.is_acquiring() {
             return;
         }
-        let cuts = self
-            .presence
-            .cuts(&self.resets, self.facts(context), context);
+        let cuts =
+            self.presence
+                .connections_to_end(&self.resets, self.presence_inputs(context), context);
         // A kind of connection that may exist again needs a new reset later. A pause admits none.
         if !matches!(self.presence, Presence::Paused { .. }) {
             self.resets.confirmed = self.resets.confirmed & cuts.programs;
         }
-        let counts = self.presence.leaving_since().is_some();
+        let counts = self.presence.draining_since().is_some();
         self.resets
-            .order(self.id(), cuts, counts, context.now, &mut self.outputs);
+            .order_resets_if_due(self.id(), cuts, counts, context.now, &mut self.outputs);
     }
 
     /// Handles the guard's report that it has removed the addresses as ordered.
-    pub(crate) fn released(&mut self, context: &Context<'_>) {
+    pub(crate) fn record_addresses_released(&mut self, context: &Context<'_>) {
         // A release that is reported during an acquisition belongs to an earlier order.
         if !self.election.is_acquiring() {
-            self.hold_lost(Cause::GuardLost, context);
+            self.record_hold_lost(Cause::GuardLost, context);
         }
     }
 
     /// Handles the guard's report that the VIP's addresses are no longer on the interface, or that
     /// it could not add them.
-    pub(crate) fn hold_lost(&mut self, cause: Cause, context: &Context<'_>) {
+    pub(crate) fn record_hold_lost(&mut self, cause: Cause, context: &Context<'_>) {
         self.candidate.record_lost_addresses(cause, context.now);
         // Update the eligibility first. The cause of the loss, such as a link that went down, may
         // have been reported since the last decision.
         self.candidate.update_eligibility(false, context);
-        self.in_election(context, |election, situation| {
-            election.hold_ended(cause, situation);
+        self.run_election_step(context, |election, situation| {
+            election.handle_hold_ended(cause, situation);
         });
     }
 
     /// Handles the guard's report that it has sent the ARP or ND probe for the VIP that was ordered
     /// at `requested_at`. `senders` are other machines that have just probed the address
     /// themselves.
-    pub(crate) fn address_probed(
+    pub(crate) fn record_probe_sent(
         &mut self,
         requested_at: Time,
         senders: &[Mac],
         context: &Context<'_>,
     ) {
-        self.in_election(context, |election, situation| {
-            election.probe_confirmed(requested_at, situation);
+        self.run_election_step(context, |election, situation| {
+            election.handle_probe_confirmed(requested_at, situation);
         });
         for mac in senders {
-            if self.in_election(context, |election, situation| {
-                election.address_probed_by(*mac, situation)
+            if self.run_election_step(context, |election, situation| {
+                election.handle_foreign_probe(*mac, situation)
             }) {
                 return self.outputs.push(Output::Conflict {
                     vip: self.id(),
@@ -479,22 +491,23 @@ impl VipInstance {
     /// Handles the guard's report that the machine `mac` has answered a probe for the VIP's
     /// address, or has announced the address. `by_ip` is true if the address has also answered an
     /// ICMP echo request, so that the packet isn't forged.
-    pub(crate) fn address_answered(&mut self, mac: Mac, by_ip: bool, context: &Context<'_>) {
-        self.in_election(context, |election, situation| {
-            election.address_answered(mac, by_ip, situation);
+    pub(crate) fn record_address_in_use(&mut self, mac: Mac, by_ip: bool, context: &Context<'_>) {
+        self.run_election_step(context, |election, situation| {
+            election.handle_probe_reply(mac, by_ip, situation);
         });
         if self.is_holding() && self.is_offered {
-            self.in_election(context, |election, _| {
+            self.run_election_step(context, |election, _| {
                 election.release(None, Cause::Moved, context.now);
             });
         } else if self.is_holding()
-            || self.election.is_attempting() && !context.members.is_member_mac(self.id(), mac)
+            || self.election.is_claiming_or_acquiring()
+                && !context.members.is_member_mac(self.id(), mac)
         {
             self.outputs.push(Output::Conflict {
                 vip: self.id(),
                 by: Claimant::Address(mac),
             });
-            self.defend_against(mac, context);
+            self.defend_address_against(mac, context);
         }
     }
 
@@ -503,30 +516,32 @@ impl VipInstance {
     /// When a split brain ends, the ARP packet of the other holder can arrive before its
     /// advertisement. This node doesn't pass packets on to that one yet, so its clients would come
     /// here and get a reset. Therefore a silent member first gets the time for an advertisement.
-    fn defend_against(&mut self, mac: Mac, context: &Context<'_>) {
+    fn defend_address_against(&mut self, mac: Mac, context: &Context<'_>) {
         let Context {
             now, members, node, ..
         } = *context;
-        if members.is_member_mac(self.id(), mac) && !members.is_connected_mac(self.id(), mac, now) {
+        if members.is_member_mac(self.id(), mac)
+            && !members.is_responsive_member_mac(self.id(), mac, now)
+        {
             self.defends_at
-                .get_or_insert(now + suspect_after(node.timing.interval));
+                .get_or_insert(now + silence_until_suspect(node.timing.interval));
         } else {
-            self.announce(false);
+            self.request_announcement(false);
         }
     }
 
     /// Requests an ARP or ND announcement of the VIP, because clients may have learned another
     /// machine's MAC address. It is sent if this node holds the VIP after the next update.
     /// `restart` restarts even a series of announcements that has just begun.
-    pub(crate) fn announce(&mut self, restart: bool) {
+    pub(crate) fn request_announcement(&mut self, restart: bool) {
         *self.announcement.get_or_insert(restart) |= restart;
     }
 
     /// Handles the guard's report that the kernel refuses to hide the VIP's addresses, which is to
     /// keep them without answering ARP or ND. The node then gives the addresses up.
-    pub(crate) fn record_refusal(&mut self, context: &Context<'_>) {
-        if self.is_hidden() {
-            self.presence = Presence::refused(context.now);
+    pub(crate) fn record_hiding_refused(&mut self, context: &Context<'_>) {
+        if self.has_hidden_addresses() {
+            self.presence = Presence::after_hiding_refused(context.now);
         }
     }
 }
@@ -562,9 +577,10 @@ impl VipInstance {
     }
 
     /// Whether no order to add or remove addresses waits for the guard's confirmation.
-    pub(crate) fn is_at_rest(&self) -> bool {
+    pub(crate) fn has_no_pending_guard_order(&self) -> bool {
         let mut additions = self.addition.iter();
-        self.election.is_at_rest() && additions.all(|addition| addition.election.is_at_rest())
+        self.election.has_no_pending_order()
+            && additions.all(|addition| addition.election.has_no_pending_order())
     }
 
     /// Whether `notify` commands run after the VIP's transitions.
@@ -579,7 +595,7 @@ impl VipInstance {
 
     /// The VIP's state on this node, as VRRP (RFC 9568) names it: Initialize, Backup or Active.
     pub fn state(&self) -> VipState {
-        self.election.public_state()
+        self.election.vrrp_state()
     }
 
     /// This node's effective priority for the VIP, and whether its tracked services and checks let
@@ -596,23 +612,23 @@ impl VipInstance {
 
     /// When the guard process removes the VIP's addresses unless the daemon renews their lease.
     /// `None` if this node doesn't hold the VIP, or is releasing it.
-    pub fn hold_until(&self) -> Option<Time> {
-        self.election.hold().map(|(_, until)| until)
+    pub fn hold_expires_at(&self) -> Option<Time> {
+        self.election.hold_start_and_end().map(|(_, until)| until)
     }
 
     /// Whether this node holds the VIP and isn't releasing it.
     pub(crate) fn is_holding(&self) -> bool {
-        self.election.hold().is_some()
+        self.election.hold_start_and_end().is_some()
     }
 
     /// The VIP's holder, if one is known that may be alive. That can be this node.
     pub(crate) fn holder(&self, context: &Context<'_>) -> Option<MemberId> {
-        self.election.holder(&self.situation(context))
+        self.election.holder(&self.election_situation(context))
     }
 
     /// Whether the kernel has the VIP's addresses but answers no ARP or ND for them. That lets a
     /// node serve connections without being the holder.
-    pub fn is_hidden(&self) -> bool {
+    pub fn has_hidden_addresses(&self) -> bool {
         self.presence.is_hidden()
     }
 
@@ -630,8 +646,9 @@ impl VipInstance {
         }
     }
 
-    pub(crate) fn awaits_first_count(&self, now: Time) -> bool {
-        self.presence.awaits_first_count(&self.resets, now)
+    pub(crate) fn awaits_first_connection_count(&self, now: Time) -> bool {
+        self.presence
+            .awaits_first_connection_count(&self.resets, now)
     }
 
     /// This node's place in the ring, the chain of the nodes that have connections of the VIP:
@@ -642,7 +659,7 @@ impl VipInstance {
 
     /// How the guard process spreads the VIP's new connections over the nodes, with
     /// `active = "all"`.
-    pub fn shares(&self) -> &Shares {
+    pub fn connection_shares(&self) -> &Shares {
         &self.ring_view.shares
     }
 
@@ -653,20 +670,20 @@ impl VipInstance {
 
     /// Whether the test packets fail to arrive from the node that would pass the VIP's packets on
     /// to this one.
-    fn misses_packets(&self) -> bool {
+    fn misses_test_packets(&self) -> bool {
         self.ring_view.peer.is_some() && self.ring_view.is_reached == Some(false)
     }
 
     /// Whether this node gets no clients despite `active = "all"`, because the test packets that
     /// the holder passes on to it don't arrive.
     pub fn misses_spread_packets(&self) -> bool {
-        self.settings().is_all_active && self.misses_packets()
+        self.settings().is_all_active && self.misses_test_packets()
     }
 
     /// This node's MTU in bytes, if test packets of that size don't arrive from the node that
     /// passes the VIP's packets on, while smaller ones do.
     pub fn blocked_mtu(&self) -> Option<u16> {
-        if self.misses_packets() {
+        if self.misses_test_packets() {
             self.ring_view.blocked_mtu
         } else {
             None
@@ -677,7 +694,8 @@ impl VipInstance {
     /// the nodes can't pass the VIP's packets on to each other.
     pub fn cannot_drain(&self) -> bool {
         let vip = self.settings();
-        vip.drains() && (self.ring_view.is_refused || !vip.is_all_active && self.misses_packets())
+        vip.drains_after_move()
+            && (self.ring_view.is_refused || !vip.is_all_active && self.misses_test_packets())
     }
 
     /// The VIP's checks and other measurements that are confirmed to fail on this node and to pass
@@ -686,12 +704,12 @@ impl VipInstance {
         &self.candidate.disadvantage.indicators
     }
 
-    fn role(&self, context: &Context<'_>) -> RingRole {
+    fn ring_role(&self, context: &Context<'_>) -> RingRole {
         RingRole {
             mac: self.candidate.mac,
             holds: self.holds_or_acquires(),
-            held_since: self.election.hold().map(|(since, _)| since),
-            is_hidden: self.is_hidden(),
+            held_since: self.election.hold_start_and_end().map(|(since, _)| since),
+            is_hidden: self.has_hidden_addresses(),
             is_worse: self.candidate.disadvantage.has_more_faults,
             may_be_worse: self.candidate.disadvantage.may_have_more_faults
                 || context.node.paths.abilities.awaits_check,
@@ -724,19 +742,19 @@ impl VipInstance {
     /// Whether this backup's ports failed the path checks when it last held the VIP, and nothing
     /// has shown a repair since. `POLICY.md` calls such a node *marked*. False while it holds the
     /// VIP.
-    pub fn is_marked(&self) -> bool {
+    pub fn has_failed_in_last_hold(&self) -> bool {
         self.state() != VipState::Active && self.candidate.path.is_marked()
     }
 
     /// The addresses of `local_ports` at which no program listened when this backup last held the
     /// VIP, and still none does. Empty with `notify`, which may stop the program of a backup.
-    pub fn lost_listeners(&self) -> Vec<SocketAddr> {
-        if self.has_notify() || !self.is_marked() {
+    pub fn listeners_missing_since_last_hold(&self) -> Vec<SocketAddr> {
+        if self.has_notify() || !self.has_failed_in_last_hold() {
             return Vec::new();
         }
         self.candidate
             .path
-            .marked_listeners(&self.candidate.indicators)
+            .marked_ports_without_listener(&self.candidate.indicators)
     }
 
     /// Whether this node is in hold-down: it isn't eligible for a while, because it could not keep
@@ -748,26 +766,26 @@ impl VipInstance {
     /// Whether this node may advertise less often, because no other node waits for it: it neither
     /// holds nor claims the VIP. A node that serves with `active = "all"` isn't passive, because
     /// the others have to notice its death soon.
-    pub(crate) fn is_passive(&self) -> bool {
+    pub(crate) fn may_advertise_less_often(&self) -> bool {
         self.state() != VipState::Active
-            && !self.election.is_attempting()
-            && !(self.settings().is_all_active && self.is_hidden())
+            && !self.election.is_claiming_or_acquiring()
+            && !(self.settings().is_all_active && self.has_hidden_addresses())
     }
 
     /// This VIP's entry in this node's advertisement.
     pub(crate) fn advertisement(&self, context: &Context<'_>) -> VipAdvertisement {
         let own = &self.candidate;
         let rank = self.candidate.rank(context);
-        let holder = election::holder(context.members, self.id(), context.now);
+        let holder = election::best_living_holder(context.members, self.id(), context.now);
         let reported_holder = holder.map(|holder| Holder {
             member: holder.id,
             term: holder.vip.term,
         });
-        let path = own.path.result_of(reported_holder);
+        let path = own.path.own_check_result_for(reported_holder);
         VipAdvertisement {
             vip: self.id(),
             state: self.election.advertised_state(context.now),
-            claims: self.election.claims(),
+            claims: self.election.advertises_claim(),
             term: self.term(),
             held_for: self.election.held_for(context.now),
             reported_holder,
@@ -776,7 +794,7 @@ impl VipInstance {
             fitness: own.fitness,
             effective_priority: rank.effective_priority,
             position: rank.position,
-            starting: context.node.readiness.is_starting(context.now),
+            starting: context.node.readiness.is_starting_or_isolated(context.now),
             neighbour: own.neighbours.neighbour,
             path: path.map_or(Verdict::Unknown, |result| result.verdict),
             path_may_serve: path.is_some_and(|result| result.may_serve),
@@ -796,7 +814,7 @@ impl VipInstance {
     }
 
     /// The parts of an advertisement that the other nodes have to receive at once when they change.
-    pub(crate) fn advertised_summary(&self) -> impl PartialEq + use<> {
+    pub(crate) fn urgent_advertisement_fields(&self) -> impl PartialEq + use<> {
         let Self {
             candidate,
             election,
@@ -805,7 +823,7 @@ impl VipInstance {
         (
             (
                 self.state(),
-                election.claims(),
+                election.advertises_claim(),
                 election.claimed_at(),
                 election.is_address_answered(),
             ),
@@ -830,13 +848,13 @@ impl VipInstance {
 
     /// Until when the control loop may skip [`update`](Self::update), unless an input arrives or
     /// the VIP's deadline passes. That is the present time if the VIP's state isn't stable.
-    pub(crate) fn rests_until(&self, context: &Context<'_>) -> Time {
-        let is_stable = self.election.is_stable(&self.situation(context))
+    pub(crate) fn may_skip_updates_until(&self, context: &Context<'_>) -> Time {
+        let is_stable = self.election.is_stable(&self.election_situation(context))
             && self.candidate.is_stable(context)
             && self.hand_over_refusal.is_none()
             && (self.addition.is_none() || !self.is_holding())
-            && self.presence.leaving_since().is_none()
-            && !self.resets.is_owed()
+            && self.presence.draining_since().is_none()
+            && !self.resets.has_unconfirmed_reset()
             && !self.ring().is_in_doubt;
         if !is_stable {
             context.now

@@ -103,7 +103,7 @@ impl Presence {
 
     /// The state after the kernel has refused to keep the VIP's addresses without answering ARP or
     /// ND: the node has no addresses, and may try again in 2 s.
-    pub(super) fn refused(now: Time) -> Self {
+    pub(super) fn after_hiding_refused(now: Time) -> Self {
         Self::Absent {
             retry_at: now + RETRY_INTERVAL,
         }
@@ -124,7 +124,7 @@ impl Presence {
 
     /// Since when this node has kept the VIP's addresses only to drain or reset its remaining
     /// connections. `None` in the other states.
-    pub(super) fn leaving_since(&self) -> Option<Time> {
+    pub(super) fn draining_since(&self) -> Option<Time> {
         match self {
             Self::Paused { drain, .. } | Self::Draining(drain) => Some(drain.since),
             Self::Resetting { since } => Some(*since),
@@ -143,23 +143,23 @@ impl Presence {
         match self {
             _ if self.is_hidden() => self.clone(),
             _ if facts.may_serve => Self::SERVING,
-            _ if is_planned => Self::leaving(None, facts, context),
-            Self::Holding => match time_without_holder(facts, context) {
-                Some(time) => Self::leaving(Some(context.now + time), facts, context),
+            _ if is_planned => Self::draining_or_paused(None, facts, context),
+            Self::Holding => match time_to_wait_for_new_holder(facts, context) {
+                Some(time) => Self::draining_or_paused(Some(context.now + time), facts, context),
                 None => Self::Lost,
             },
             _ => self.clone(),
         }
     }
 
-    fn leaving(ends_at: Option<Time>, facts: Facts<'_>, context: &Context<'_>) -> Self {
+    fn draining_or_paused(ends_at: Option<Time>, facts: Facts<'_>, context: &Context<'_>) -> Self {
         let drain = Drain {
             since: context.now,
             ends_at,
             ..Drain::default()
         };
         if facts.lacks_network {
-            let until = context.now + context.node.timing.failback();
+            let until = context.now + context.node.timing.max_failback_time();
             Self::Paused { until, drain }
         } else {
             Self::Draining(drain)
@@ -181,14 +181,14 @@ impl Presence {
             && facts.lacks_network
             && now.since(drain.since) < timing.hang_timeout
         {
-            *until = now + timing.failback();
+            *until = now + timing.max_failback_time();
         }
         if let Self::Paused { drain, .. } | Self::Draining(drain) = self
             && !facts.may_serve
         {
             drain.update(facts, context, outputs);
         }
-        if let Some(next) = self.next(resets, facts, context) {
+        if let Some(next) = self.next_state(resets, facts, context) {
             *self = next;
             // No state returns while the facts stay the same, so this ends.
             self.update(resets, facts, context, outputs);
@@ -197,38 +197,46 @@ impl Presence {
 
     /// The state to which this one has to change now; `None` if it stays. Only the VIP's election
     /// begins and ends `Holding`.
-    fn next(&self, resets: &Resets, facts: Facts<'_>, context: &Context<'_>) -> Option<Self> {
+    fn next_state(&self, resets: &Resets, facts: Facts<'_>, context: &Context<'_>) -> Option<Self> {
         let now = context.now;
         let is_stopping = context.node.stop.is_some_and(|stop| now >= stop.cuts_at);
         let resetting = Self::Resetting { since: now };
-        let cuts = self.cuts(resets, facts, context);
+        let cuts = self.connections_to_end(resets, facts, context);
         let has_reset = resets.are_done(cuts, is_stopping, now);
         match self {
             Self::Holding => None,
             Self::Absent { retry_at } => {
                 (facts.may_serve && now >= *retry_at).then_some(Self::SERVING)
             }
-            Self::Serving { .. } => (!facts.may_serve).then(|| Self::leaving(None, facts, context)),
+            Self::Serving { .. } => {
+                (!facts.may_serve).then(|| Self::draining_or_paused(None, facts, context))
+            }
             Self::Paused { until, .. } if facts.may_serve => Some(Self::Serving {
                 paused_until: *until,
             }),
             _ if facts.may_serve => Some(Self::SERVING),
-            Self::Lost => match end_of_network_restart(facts, context) {
-                Some(ends_at) => Some(Self::leaving(Some(ends_at), facts, context)),
+            Self::Lost => match network_restart_deadline(facts, context) {
+                Some(ends_at) => Some(Self::draining_or_paused(Some(ends_at), facts, context)),
                 None => facts.holder.map(|_| resetting),
             },
             Self::Paused { .. } | Self::Draining(_) if is_stopping => Some(resetting),
             Self::Paused { until, drain } if now >= *until => Some(Self::Draining(drain.clone())),
-            Self::Paused { drain, .. } => drain.is_overdue(now).then_some(Self::Lost),
+            Self::Paused { drain, .. } => {
+                drain.has_wait_for_holder_expired(now).then_some(Self::Lost)
+            }
             // No connection can continue if the holder can't pass its packets on to this node, or
             // if the VIP has no port whose connections drain.
-            Self::Draining(_) if !facts.ring_works || !facts.vip.drains() => Some(resetting),
+            Self::Draining(_) if !facts.ring_works || !facts.vip.drains_after_move() => {
+                Some(resetting)
+            }
             // All `drain_timeout`s are over, so no connection may stay.
             Self::Draining(_) if cuts.services && cuts.programs.local_ports => Some(resetting),
             Self::Draining(drain) => {
                 // New connections can begin until all clients have learned the new holder.
-                let is_empty = resets.is_empty() && now.since(drain.since) >= ARP_CONVERGENCE;
-                (has_reset && (is_empty || drain.is_overdue(now))).then_some(Self::ABSENT)
+                let is_empty =
+                    resets.has_no_open_connection() && now.since(drain.since) >= ARP_CONVERGENCE;
+                (has_reset && (is_empty || drain.has_wait_for_holder_expired(now)))
+                    .then_some(Self::ABSENT)
             }
             Self::Resetting { since } => {
                 (has_reset && now.since(*since) >= RESET_TIME).then_some(Self::ABSENT)
@@ -238,7 +246,12 @@ impl Presence {
 
     /// The kinds of the VIP's connections that this node has to close or reset in its present
     /// state.
-    pub(super) fn cuts(&self, resets: &Resets, facts: Facts<'_>, context: &Context<'_>) -> Cuts {
+    pub(super) fn connections_to_end(
+        &self,
+        resets: &Resets,
+        facts: Facts<'_>,
+        context: &Context<'_>,
+    ) -> Cuts {
         let now = context.now;
         let vip = facts.vip;
         let confirmed = resets.confirmed;
@@ -291,16 +304,16 @@ impl Presence {
 
     /// Whether the VIP has just begun to drain on this node, and the first count of its open
     /// connections is about to arrive. This is true for 300 ms at most.
-    pub(super) fn awaits_first_count(&self, resets: &Resets, now: Time) -> bool {
+    pub(super) fn awaits_first_connection_count(&self, resets: &Resets, now: Time) -> bool {
         let is_new = self
-            .leaving_since()
+            .draining_since()
             .is_some_and(|since| now.since(since) < RESET_TIME);
         is_new && self.is_in_ring() && resets.connections.is_none()
     }
 }
 
 impl Drain {
-    fn is_overdue(&self, now: Time) -> bool {
+    fn has_wait_for_holder_expired(&self, now: Time) -> bool {
         self.ends_at.is_some_and(|at| now >= at)
     }
 
@@ -319,7 +332,7 @@ impl Drain {
             context.now.since(self.since) >= settings.drain_timeout
                 || facts
                     .holder
-                    .is_some_and(|holder| service.has_other_writer(settings, holder))
+                    .is_some_and(|holder| service.holder_uses_other_backends(settings, holder))
         });
         let expired: BTreeSet<ServiceId> = over.map(|(settings, _)| settings.id).collect();
         let new = expired.difference(&self.expired);
@@ -333,7 +346,7 @@ impl Drain {
 
 /// How long a node that has released a VIP because of a fault keeps the addresses, for its open
 /// connections, while no other node holds the VIP. `None` if it gives them up at once.
-fn time_without_holder(facts: Facts<'_>, context: &Context<'_>) -> Option<Duration> {
+fn time_to_wait_for_new_holder(facts: Facts<'_>, context: &Context<'_>) -> Option<Duration> {
     let vip = facts.vip;
     match facts.ineligibility? {
         // The network may return within `hang_timeout`, and the connections could then continue.
@@ -350,7 +363,7 @@ fn time_without_holder(facts: Facts<'_>, context: &Context<'_>) -> Option<Durati
 /// removed the VIP's addresses and the network has then failed. `None` otherwise. A restart of the
 /// network service looks like that: it removes all addresses, and the guard process reports the
 /// VIP's first.
-fn end_of_network_restart(facts: Facts<'_>, context: &Context<'_>) -> Option<Time> {
+fn network_restart_deadline(facts: Facts<'_>, context: &Context<'_>) -> Option<Time> {
     let (released_at, cause) = facts.released?;
     let ends_at = released_at + context.node.timing.hang_timeout;
     let is_restart = cause == Cause::AddressRemoved && facts.lacks_network;
@@ -361,9 +374,9 @@ fn end_of_network_restart(facts: Facts<'_>, context: &Context<'_>) -> Option<Tim
 /// without a weight does.
 fn has_failed_check(vip: &VipSettings, context: &Context<'_>) -> bool {
     let fails = |tracked: Tracked, weight: Weight| {
-        let result = context.node.services.result(tracked);
+        let result = context.node.services.tracked_result(tracked);
         let is_known = result.number.is_some() || result.verdict.is_up().is_some();
-        is_known && weight.apply(result) == Contribution::Ineligible
+        is_known && weight.contribution_for_result(result) == Contribution::Ineligible
     };
     vip.track
         .iter()

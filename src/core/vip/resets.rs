@@ -52,7 +52,7 @@ impl Resets {
     /// Adds the orders to end the `wanted` kinds of connections to `outputs`, and repeats them at
     /// intervals until the guard process has confirmed them. With `counts` the orders are repeated
     /// after that too, because each one also counts the open connections.
-    pub(super) fn order(
+    pub(super) fn order_resets_if_due(
         &mut self,
         vip: VipId,
         wanted: Cuts,
@@ -68,7 +68,7 @@ impl Resets {
         if !counts {
             self.connections = None;
         }
-        if !counts && !self.is_owed() {
+        if !counts && !self.has_unconfirmed_reset() {
             self.ordered_at = None;
             return;
         }
@@ -90,14 +90,14 @@ impl Resets {
 
     /// Makes the next order to reset and count connections due at once. A new guard process needs
     /// that, because the old one may not have carried the last order out.
-    pub(crate) fn repeat(&mut self) {
+    pub(crate) fn make_next_order_due(&mut self) {
         self.ordered_at = None;
     }
 
     /// Records that the kernel may have lacked the VIP's addresses for a while. Clients on this
     /// node may have connected to the VIP on another node meanwhile, so their connections need a
     /// new reset.
-    pub(crate) fn record_gap(&mut self) {
+    pub(crate) fn record_addresses_were_missing(&mut self) {
         self.confirmed.stranded = false;
     }
 
@@ -105,18 +105,18 @@ impl Resets {
         self.confirmed |= reset & self.wanted.programs;
     }
 
-    pub(crate) fn record_count(&mut self, connections: u64) {
+    pub(crate) fn record_connection_count(&mut self, connections: u64) {
         self.connections = Some(connections);
         self.is_counted = true;
     }
 
-    pub(super) fn is_owed(&self) -> bool {
+    pub(super) fn has_unconfirmed_reset(&self) -> bool {
         self.wanted.programs & self.confirmed != self.wanted.programs
     }
 
     /// Whether the count after the latest order has arrived, and has found no open connection of
     /// the VIP.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(super) fn has_no_open_connection(&self) -> bool {
         self.is_counted && self.connections == Some(0)
     }
 
@@ -125,7 +125,7 @@ impl Resets {
     /// waits for the guard's confirmation for 2 s at most.
     pub(super) fn are_done(&self, cuts: Cuts, is_stopping: bool, now: Time) -> bool {
         let is_late = now.since(self.changed_at) > COUNT_TIMEOUT;
-        let is_confirmed = !self.is_owed() || is_late && is_stopping;
+        let is_confirmed = !self.has_unconfirmed_reset() || is_late && is_stopping;
         cuts == self.wanted && is_confirmed && (self.is_counted || is_late)
     }
 }

@@ -125,11 +125,11 @@ impl RingView {
     /// Whether the nodes can pass the VIP's packets on, so that connections can continue on this
     /// node while another one holds the VIP. Before the test packets have a result, this is
     /// assumed. A later failure ends the draining.
-    pub(super) fn works(&self) -> bool {
+    pub(super) fn can_pass_packets(&self) -> bool {
         !self.is_refused && self.is_reached != Some(false)
     }
 
-    pub(crate) fn record_check(&mut self, reached: Reached) {
+    pub(crate) fn record_test_packet_result(&mut self, reached: Reached) {
         self.is_reached = Some(reached == Reached::ByAll);
         self.blocked_mtu = match reached {
             Reached::BySmall(mtu) => Some(mtu),
@@ -140,7 +140,7 @@ impl RingView {
     /// Records that this process was paused for `late`. After a pause of an advertisement interval
     /// or more, this node resets no unknown connection for a while. The other nodes may have
     /// stopped passing packets to it meanwhile.
-    pub(crate) fn record_pause(&mut self, late: Duration, context: &Context<'_>) {
+    pub(crate) fn record_process_pause(&mut self, late: Duration, context: &Context<'_>) {
         let interval = context.node.timing.interval;
         if late >= interval && !self.others.is_empty() {
             self.doubts_until = self
@@ -166,22 +166,23 @@ impl RingView {
         self.deadline = None;
         self.awaits_holder = false;
         let others = if is_member || vip.is_all_active {
-            self.others(vip.id, role, context)
+            self.collect_other_ring_members(vip.id, role, context)
         } else {
             Vec::new()
         };
 
         let ring = if is_member {
-            self.ring_with(role.mac, &others, context)
+            self.build_ring(role.mac, &others, context)
         } else {
-            self.leave()
+            self.leave_ring()
         };
         if std::mem::replace(&mut self.ring, ring) != ring {
             outputs.push(Output::Order(vip.id, VipOrder::SetRing(ring)));
         }
 
         let others: Vec<_> = others.into_iter().filter(|other| other.has_share).collect();
-        self.serves = vip.is_all_active && self.may_serve(vip, role, &others, context);
+        self.serves =
+            vip.is_all_active && self.may_get_new_connections(vip, role, &others, context);
         self.serving = others
             .iter()
             .map(|other| other.id)
@@ -202,7 +203,7 @@ impl RingView {
             shares.steps = ring.steps;
             shares.is_by_source = vip.spreads_by_source;
         }
-        let peer = peer(vip, role, holder, context);
+        let peer = test_packet_sender(vip, role, holder, context);
         if peer != self.peer {
             // After an upgrade no earlier peer is known, so the old daemon's result stays.
             if self.peer.is_some() {
@@ -220,15 +221,22 @@ impl RingView {
 
     /// Collects the other nodes that have connections of the VIP, including those that have fallen
     /// silent recently and may return. Also sets the timers for the silent ones.
-    fn others<'a>(&mut self, vip: VipId, role: RingRole, context: &Context<'a>) -> Vec<Other<'a>> {
+    fn collect_other_ring_members<'a>(
+        &mut self,
+        vip: VipId,
+        role: RingRole,
+        context: &Context<'a>,
+    ) -> Vec<Other<'a>> {
         let now = context.now;
         let members = context.members;
         let holders = members
             .holders(vip)
             .filter(|other| !other.vip.in_ring && (role.holds || role.is_hidden));
-        let in_ring = members
-            .has_ring(vip)
-            .then(|| members.advertising(vip).filter(|other| other.vip.in_ring));
+        let in_ring = members.has_member_in_ring(vip).then(|| {
+            members
+                .advertising_vip(vip)
+                .filter(|other| other.vip.in_ring)
+        });
         let mut others = Vec::new();
         for Advertising { id, member, vip } in holders
             .chain(in_ring.into_iter().flatten())
@@ -271,12 +279,14 @@ impl RingView {
                 // Keep the ring in doubt until a returning holder could have got the VIP back.
                 // Passing packets on doesn't save those of its connections that have no socket,
                 // such as Docker's, so they must not be reset meanwhile.
-                self.doubts_until = self.doubts_until.max(now + context.node.timing.failback());
+                self.doubts_until = self
+                    .doubts_until
+                    .max(now + context.node.timing.max_failback_time());
             }
             let doubted_at = seen_at + doubt_after;
             let skipped_at = seen_at + skip_after;
             let times = [doubted_at, skipped_at, outdated_at, given_up_at];
-            self.wake_at(times.into_iter().filter(|at| now < *at).min());
+            self.schedule_update_at(times.into_iter().filter(|at| now < *at).min());
             let has_other_view = !member.receives_same_nodes(context.me);
             others.push(Other {
                 id,
@@ -289,7 +299,7 @@ impl RingView {
         others
     }
 
-    fn ring_with(&mut self, own: Mac, others: &[Other<'_>], context: &Context<'_>) -> Ring {
+    fn build_ring(&mut self, own: Mac, others: &[Other<'_>], context: &Context<'_>) -> Ring {
         let now = context.now;
         // Skip silent nodes only if another node remains. If all are silent, they are in the way of
         // no other node, and stay in the ring: perhaps only their daemons are late.
@@ -304,7 +314,7 @@ impl RingView {
         if macs.iter().any(|mac| !self.others.contains(mac)) {
             self.doubts_until = self.doubts_until.max(now + context.node.timing.interval);
         }
-        self.wake_at(Some(self.doubts_until).filter(|until| now < *until));
+        self.schedule_update_at(Some(self.doubts_until).filter(|until| now < *until));
         self.others = macs;
         let Some(next) = self
             .others
@@ -321,7 +331,7 @@ impl RingView {
         }
     }
 
-    fn leave(&mut self) -> Ring {
+    fn leave_ring(&mut self) -> Ring {
         self.others = Vec::new();
         self.is_reached = None;
         Ring::default()
@@ -329,7 +339,7 @@ impl RingView {
 
     /// Whether this node gets a share of the new connections. `serving` are the other nodes that
     /// have one.
-    fn may_serve(
+    fn may_get_new_connections(
         &mut self,
         vip: &VipSettings,
         role: RingRole,
@@ -347,7 +357,7 @@ impl RingView {
         };
         // Only nodes with a share are compared, so a fault that all of them have takes no share.
         let own = ShareRank::new(role.failed_checks, role.is_full);
-        let is_better = |other: &Other<'_>| ShareRank::of(other.vip) > own;
+        let is_better = |other: &Other<'_>| ShareRank::from_advertisement(other.vip) > own;
         let is_worse = role.is_worse || serving.iter().any(is_better);
         if role.holds {
             // If no other node serves, a worse holder is better than none. A holder announces its
@@ -355,7 +365,7 @@ impl RingView {
             return serving.is_empty() || vip.is_routed || !is_worse;
         }
         let known_at = joined_at + node.timing.interval * JOIN_INTERVALS;
-        self.wake_at(Some(known_at).filter(|at| now < *at));
+        self.schedule_update_at(Some(known_at).filter(|at| now < *at));
         // A former holder has had no test of the spread packets yet. It keeps serving until there
         // is a result.
         let is_reached = !vip.checks_spreading || self.is_reached.unwrap_or(self.serves);
@@ -363,10 +373,9 @@ impl RingView {
             && is_reached
             && !is_worse
             && (self.serves || !role.may_be_worse)
-            && node
-                .quorum
-                .as_ref()
-                .is_none_or(|quorum| quorum.count_present(members, now) >= quorum.voters().needed())
+            && node.quorum.as_ref().is_none_or(|quorum| {
+                quorum.count_running_voters(members, now) >= quorum.voters().majority_size()
+            })
     }
 
     /// Renews or withdraws this node's route for a VIP with `announce = "route"`, depending on
@@ -379,7 +388,7 @@ impl RingView {
         outputs: &mut Vec<Output>,
     ) {
         let timing = context.node.timing;
-        let until = (vip.is_routed && self.serves).then(|| context.now + timing.hold());
+        let until = (vip.is_routed && self.serves).then(|| context.now + timing.vip_hold_time());
         let is_due = match (self.routed_until, until) {
             (Some(before), Some(until)) => {
                 until.since(before) >= timing.interval.min(HOLD_RENEWAL) / 2
@@ -392,7 +401,7 @@ impl RingView {
         }
     }
 
-    fn wake_at(&mut self, at: Option<Time>) {
+    fn schedule_update_at(&mut self, at: Option<Time>) {
         self.deadline = self.deadline.into_iter().chain(at).min();
     }
 }
@@ -412,7 +421,7 @@ struct Other<'a> {
 /// delivers the VIP's packets that one node passes on to another. That node is the holder, or on
 /// the holder its likely successor. Only alive nodes count: a silent one would fail the test
 /// although it may only pause.
-fn peer(
+fn test_packet_sender(
     vip: &VipSettings,
     role: RingRole,
     holder: Option<MemberId>,
@@ -423,7 +432,7 @@ fn peer(
     let is_checked = if vip.is_all_active {
         vip.checks_spreading && role.is_hidden && !role.holds
     } else {
-        vip.drains() && (role.holds || role.is_hidden)
+        vip.drains_after_move() && (role.holds || role.is_hidden)
     };
     let is_peer = |peer: &Advertising<'_>| {
         // A node that an operator has drained still counts as the peer, so that the test's result
@@ -431,10 +440,10 @@ fn peer(
         let is_working = matches!(peer.vip.ineligibility, None | Some(Cause::Drain));
         peer.member.is_alive(context.now) && is_working && (role.holds || Some(peer.id) == holder)
     };
-    let others = is_checked.then(|| context.members.advertising(vip.id))?;
+    let others = is_checked.then(|| context.members.advertising_vip(vip.id))?;
     let best = others
         .filter(is_peer)
-        .max_by_key(|other| (other.vip.ineligibility.is_none(), Rank::of(other)));
+        .max_by_key(|other| (other.vip.ineligibility.is_none(), Rank::of_member(other)));
     best.map(|other| other.vip.mac)
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::event::{Input, Output};
 use crate::guard::VipOrder;
-use crate::ideal_answer;
+use crate::ideal_guard_reply;
 use crate::model::{
     Advertisement, Cause, Incarnation, LastSeen, LinkState, Mac, MemberId, Message, PreemptPolicy,
     ProbeMethod, Resignation, Settings, Time, VipAdvertisement, VipId, VipSettings, VipState,
@@ -119,7 +119,7 @@ impl TestNode {
         while let Some(output) = self.core.poll_output() {
             let announces = matches!(output, Output::Order(_, VipOrder::Announce { .. }));
             self.announcements += usize::from(announces);
-            let answer = match ideal_answer(&output) {
+            let answer = match ideal_guard_reply(&output) {
                 Some(Input::AddressProbed {
                     vip, requested_at, ..
                 }) => Input::AddressProbed {
@@ -284,7 +284,11 @@ fn replies_delay_a_takeover_for_one_address_lifetime_and_for_ever_only_with_icmp
         node.answered_by = Some((mac, by_ip));
         node.time_until_active().as_secs()
     };
-    let lifetime = TestNode::new(None).core.timing().longest_lease().as_secs();
+    let lifetime = TestNode::new(None)
+        .core
+        .timing()
+        .max_address_lifetime()
+        .as_secs();
     assert_eq!(time(after_last_advertisement(), LOWER_MAC, false), lifetime);
     assert_eq!(time(after_last_advertisement(), LOWER_MAC, true), 10);
     assert_eq!(
@@ -314,14 +318,14 @@ fn a_draining_node_that_gets_replies_for_the_stale_time_ends_its_draining_and_ca
     node.run_for(INTERVAL * 30 + STEP);
     node.other = None;
     node.answered_by = Some((LOWER_MAC, true));
-    node.run_for(node.core.timing().stale_time());
-    assert!(node.core.vips()[0].is_hidden());
+    node.run_for(node.core.timing().max_stale_address_time());
+    assert!(node.core.vips()[0].has_hidden_addresses());
     node.run_for(INTERVAL * 5);
-    assert!(!node.core.vips()[0].is_hidden());
+    assert!(!node.core.vips()[0].has_hidden_addresses());
     node.answered_by = Some((LOWER_MAC, false));
     assert_eq!(
         node.time_until_active().as_secs(),
-        node.core.timing().longest_lease().as_secs()
+        node.core.timing().max_address_lifetime().as_secs()
     );
 }
 
@@ -349,7 +353,7 @@ fn probes_from_lower_mac_addresses_delay_a_node_for_one_address_lifetime() {
     let alone = time(&[]);
     assert_eq!(time(&[HIGHER_MAC]), alone);
     let forged: Vec<Mac> = (0..16).map(|last| Mac([0, 0, 0, 0, 0, last])).collect();
-    let lifetime = TestNode::new(None).core.timing().longest_lease();
+    let lifetime = TestNode::new(None).core.timing().max_address_lifetime();
     for delayed in [time(&[HIGHER_MAC, LOWER_MAC]), time(&forged)] {
         assert!(
             (lifetime..lifetime + INTERVAL).contains(&delayed.saturating_sub(alone)),

@@ -38,10 +38,13 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
             .map(|check| judge_check(case, check, &results)),
     );
     if let Some(baseline) = &case.baseline
-        && !baseline.runs(&config)
+        && !baseline.is_running_config(&config)
         && findings.iter().all(|finding| finding.level != Level::Error)
-        && let Err(refused) = trial::judge(
-            &[(&baseline.node, &trial.forecast_from(baseline, &results))],
+        && let Err(refused) = trial::judge_forecasts(
+            &[(
+                &baseline.node,
+                &trial.forecast_from_results(baseline, &results),
+            )],
             Tolerance::Usual,
         )
     {
@@ -134,7 +137,7 @@ fn judge(service: &Service, results: &Results) -> Vec<Finding> {
         let message = format!("{subject} fails its health check: {failure}");
         // With `passes_on = "one"`, the backend that serves may be on another node.
         let may_be_served = !all_fail || backend.check.passes_on_one;
-        let hint = if failure.is_reply() {
+        let hint = if failure.is_unexpected_reply() {
             "compare `check` with what the backend serves"
         } else {
             "start its program, open its port for this node, or look at this node's routes"

@@ -266,7 +266,7 @@ impl Peer {
     /// MAC address of a machine that has been switched off.
     fn is_switched_on(&self) -> bool {
         let ip = self.address.ip();
-        let entry = chinthe_privileged::probes::neighbour(ip);
+        let entry = chinthe_privileged::probes::look_up_neighbour_entry(ip);
         entry.is_some_and(|(_, age)| age < TIMEOUT * 2 || super::vips::send_and_connect(ip))
     }
 }

@@ -217,10 +217,10 @@ fn advertised<'a>(
 
 /// Makes the kernel ask for the address. Returns whether a machine with this address answers by IP.
 pub(in crate::doctor) fn send_and_connect(ip: IpAddr) -> bool {
-    chinthe_node::trial::send_and_connect(ip, TIMEOUT)
+    chinthe_node::trial::probe_discard_port(ip, TIMEOUT)
 }
 
 /// The MAC address that the kernel has learned for an address.
 fn neighbour(ip: IpAddr) -> Option<Mac> {
-    chinthe_privileged::probes::neighbour(ip).map(|(mac, _)| mac)
+    chinthe_privileged::probes::look_up_neighbour_entry(ip).map(|(mac, _)| mac)
 }

@@ -12,7 +12,7 @@ use super::sources::{self, Limit};
 use crate::doctor::cluster::backends;
 use crate::doctor::{Case, Finding, commands_hint};
 use chinthe_config::{Failure, Service};
-use chinthe_privileged::forwarding::missing_for;
+use chinthe_privileged::forwarding::missing_sysctl_for_config;
 use chinthe_report::status::Problem;
 
 /// The rule that admits both directions of all connections with DNAT.
@@ -27,12 +27,14 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
     if forwarded.is_empty() {
         return Vec::new();
     }
-    let mut findings = vec![match missing_for(&case.config, &case.identity.name) {
-        None => Finding::ok("the kernel forwards packets"),
-        Some(missing) => case.finding(&Problem::ForwardingMissing {
-            failure: Failure::new(missing.reason, missing.hint),
-        }),
-    }];
+    let mut findings = vec![
+        match missing_sysctl_for_config(&case.config, &case.identity.name) {
+            None => Finding::ok("the kernel forwards packets"),
+            Some(missing) => case.finding(&Problem::ForwardingMissing {
+                failure: Failure::new(missing.reason, missing.hint),
+            }),
+        },
+    ];
     findings.extend(super::about_firewall(check_firewall(case, &forwarded)));
     findings
 }

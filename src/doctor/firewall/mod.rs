@@ -22,7 +22,7 @@ use self::packet::{Answer, Packet, Source};
 use self::ruleset::Ruleset;
 use crate::doctor::{Case, Finding, Level, Topic, commands_hint};
 use chinthe_config::{Announce, CheckKind, Forward, HealthCheckKind, Service};
-use chinthe_core::paths::addresses_at;
+use chinthe_core::paths::listening_addresses_at;
 use chinthe_report::status::{CheckedPath, PathError, PathFault, Problem, Status};
 use chinthe_wire::{any_address, beacon, tunnel};
 
@@ -331,7 +331,7 @@ fn from_each_peer<'a>(case: &Case, packet: Packet<'a>) -> Vec<Packet<'a>> {
 fn client_packets<'a>(case: &'a Case, protocol: &str, listener: SocketAddr) -> Vec<Packet<'a>> {
     let mut packets = Vec::new();
     for (vip, ip) in case.vip_addresses() {
-        for address in addresses_at(ip, &[listener]) {
+        for address in listening_addresses_at(ip, &[listener]) {
             packets.push(Packet::to_host(protocol, address, case.interface_of(vip)));
         }
     }
@@ -342,7 +342,7 @@ fn client_packets<'a>(case: &'a Case, protocol: &str, listener: SocketAddr) -> V
         } else {
             listener.ip()
         };
-        for address in addresses_at(ip, &[listener]) {
+        for address in listening_addresses_at(ip, &[listener]) {
             packets.push(Packet::to_host(protocol, address, interface_with(case, ip)));
         }
     }

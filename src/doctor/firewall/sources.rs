@@ -12,8 +12,8 @@ use super::packet::{Answer, Packet, Source, network};
 use super::ruleset::{Condition, Field, Rule, Ruleset, Verdict};
 use crate::doctor::{Case, Finding, Level};
 use chinthe_config::Service;
-use chinthe_core::paths::addresses_at;
-use chinthe_privileged::forwarding::exit_towards;
+use chinthe_core::paths::listening_addresses_at;
+use chinthe_privileged::forwarding::output_interface_towards;
 
 impl Packet<'_> {
     /// Whether a rule applies if the source fits, and its condition for the source. Another
@@ -244,12 +244,12 @@ pub(super) fn paths<'a>(
     let mut paths = Vec::new();
     for (vip, ip) in case.vip_addresses() {
         let interface = case.interface_of(vip);
-        for frontend in addresses_at(ip, &service.listen) {
+        for frontend in listening_addresses_at(ip, &service.listen) {
             let usable = backends
                 .iter()
                 .filter(|backend| backend.is_ipv4() == ip.is_ipv4());
             for backend in usable {
-                let exit = exit_towards(&case.interfaces, backend.ip());
+                let exit = output_interface_towards(&case.interfaces, backend.ip());
                 paths.push(Path::new(ruleset, interface, exit, frontend, *backend));
             }
         }

@@ -53,7 +53,11 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
             None
         }
         Some((unit, name)) => {
-            match User::with_groups(name, unit.value("Group"), unit.words("SupplementaryGroups")) {
+            match User::from_systemd_unit_settings(
+                name,
+                unit.value("Group"),
+                unit.words("SupplementaryGroups"),
+            ) {
                 Ok(user) => Some(user),
                 Err(error) => {
                     let hint = format!(
@@ -283,7 +287,7 @@ impl View<'_> {
             .any(|name| program.ends_with(name));
         is_ping
             && match &self.user {
-                Some(user) => user.run(can_open).unwrap_or(false),
+                Some(user) => user.run_unprivileged(can_open).unwrap_or(false),
                 None => can_open(),
             }
     }
@@ -343,7 +347,7 @@ impl View<'_> {
             ),
         };
         let is_denied = |path: &Path, rights| {
-            let tried = user.run(|| access(path, rights).map_err(io::Error::from));
+            let tried = user.run_unprivileged(|| access(path, rights).map_err(io::Error::from));
             matches!(tried, Ok(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied)
         };
         let tried = if purpose == Use::Create {

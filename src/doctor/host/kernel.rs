@@ -219,7 +219,7 @@ fn check_features(case: &Case) -> Vec<Finding> {
         Ok(if (feature.probe)()? {
             Finding::ok(format!("the kernel has {}", feature.name))
         } else {
-            Finding::warning(feature.lack(), feature.hint())
+            Finding::warning(feature.missing_message(), feature.hint())
         })
     };
     KernelFeature::used_by(&case.config)

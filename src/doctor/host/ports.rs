@@ -7,8 +7,8 @@ use std::net::{SocketAddr, SocketAddrV4};
 use socket2::{Domain, Socket, Type};
 
 use crate::doctor::{Case, Finding, Topic};
-use chinthe_node::trial::{PortState, PortUse, try_ports};
-use chinthe_privileged::probes::published_ports;
+use chinthe_node::trial::{PortState, PortUse, try_binding_ports};
+use chinthe_privileged::probes::ports_with_foreign_dnat;
 use chinthe_wire::beacon;
 
 pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
@@ -16,7 +16,7 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
     let mut add = |address: SocketAddr, purpose: &str, bound| {
         findings.push(judge(case, &format!("{address}{purpose}"), address, bound));
     };
-    for port in try_ports(&case.config, &case.identity, case.baseline.as_ref()) {
+    for port in try_binding_ports(&case.config, &case.identity, case.baseline.as_ref()) {
         let purpose = match port.purpose {
             PortUse::Peers => "/udp, for the other nodes",
             PortUse::Admin => ", `admin.listen`",
@@ -40,7 +40,7 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
 /// A connection behind a published port has no socket on the node, so the ring doesn't find it.
 fn check_local_ports(case: &Case) -> Vec<Finding> {
     // Only root can read the rules. The check of the firewall reports that.
-    let published = published_ports().unwrap_or_default();
+    let published = ports_with_foreign_dnat().unwrap_or_default();
     let mut findings = Vec::new();
     for vip in &case.config.vips {
         for port in &vip.local_ports {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use chinthe_config::{duration_text, includes};
-use chinthe_core::suspect_after;
+use chinthe_core::silence_until_suspect;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 
 use super::vips::Vip;
@@ -41,7 +41,7 @@ pub(super) fn choose(vips: &mut [Vip], services: &[Service], report: &mut Report
             .unwrap_or_default()
             .saturating_mul(MISSED_ADVERTISEMENTS);
         // chinthe's default is no faster than this keepalived, so there is no choice.
-        if wait <= suspect_after(ADVERTISEMENT_INTERVAL) {
+        if wait <= silence_until_suspect(ADVERTISEMENT_INTERVAL) {
             continue;
         }
         let group = vip.first().group.as_ref();

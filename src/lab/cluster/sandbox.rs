@@ -16,7 +16,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use chinthe_privileged::probes::has_ring_expressions;
+use chinthe_privileged::probes::supports_ring_nftables_rules;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use rustix::process::{Pid, Signal, WaitStatus};
@@ -106,7 +106,7 @@ impl Sandbox {
     /// Some kernels forbid each nftables rule that rewrites a packet, such as `ip ttl set`, in a
     /// user namespace. Draining, `active = "all"` and `share_port` for UDP need such rules.
     pub fn forbids_packet_rewriting(&self) -> bool {
-        self.user_namespace && matches!(has_ring_expressions(), Ok(false))
+        self.user_namespace && matches!(supports_ring_nftables_rules(), Ok(false))
     }
 
     /// The directory for the lab's files.

@@ -206,7 +206,7 @@ struct Record {
     names: BTreeMap<Mac, String>,
     requests: u64,
     /// The machines that answered the latest request of each tag.
-    rounds: BTreeMap<u8, Vec<String>>,
+    answerers_by_tag: BTreeMap<u8, Vec<String>>,
     spans: VecDeque<Span>,
     double_answers: u64,
     doubles: VecDeque<DoubleAnswer>,
@@ -223,7 +223,7 @@ impl Record {
 
     fn sent(&mut self, tag: u8) {
         self.requests += 1;
-        self.rounds.insert(tag, Vec::new());
+        self.answerers_by_tag.insert(tag, Vec::new());
     }
 
     fn received(&mut self, message: Message, now: Instant) {
@@ -241,7 +241,7 @@ impl Record {
 
     fn answered(&mut self, tag: u8, answerer: String, now: Instant) {
         let Some(answerers) = self
-            .rounds
+            .answerers_by_tag
             .get_mut(&tag)
             .filter(|answerers| answerers.len() < MOST_ANSWERERS)
         else {

@@ -11,9 +11,9 @@ use crate::background::inbox::{InboxSender, Notification};
 use crate::background::{ReloadRequest, ReloadRequests};
 use crate::cluster::roster::scrape_targets;
 use crate::report::observer::Observer;
-use crate::report::snapshot::overrides;
+use crate::report::snapshot::list_overrides;
 use crate::trial::Tolerance;
-use crate::upgrade::{Requester, StartReason, read_list};
+use crate::upgrade::{Requester, StartReason, read_connection_list};
 use chinthe_config::ErrorReport;
 use chinthe_core::Core;
 use chinthe_privileged::clock;
@@ -49,31 +49,31 @@ pub(crate) struct AdminDaemon {
 
 impl Daemon for AdminDaemon {
     fn refresh(&self) -> oneshot::Receiver<()> {
-        match self.observer.snapshot() {
+        match self.observer.latest_snapshot() {
             // The sender of this channel is dropped, so the caller doesn't wait.
             Some(snapshot) if clock::now().since(snapshot.now) < FRESH => oneshot::channel().1,
-            _ => self.driver.ask(Notification::Refresh),
+            _ => self.driver.send_request(Notification::Refresh),
         }
     }
 
     fn status(&self) -> Status {
         self.observer
-            .snapshot()
-            .map(|snapshot| self.observer.status(&snapshot))
+            .latest_snapshot()
+            .map(|snapshot| self.observer.build_status(&snapshot))
             .unwrap_or_default()
     }
 
     fn summary(&self) -> Summary {
         self.observer
-            .snapshot()
-            .map(|snapshot| self.observer.summary(&snapshot))
+            .latest_snapshot()
+            .map(|snapshot| self.observer.build_summary(&snapshot))
             .unwrap_or_default()
     }
 
     fn metrics(&self, format: MetricsFormat, admin_requests: RequestCounts) -> String {
         // Read the snapshot only once, so that the metrics and the status belong to the same
         // configuration even during a reload.
-        let Some(snapshot) = self.observer.snapshot() else {
+        let Some(snapshot) = self.observer.latest_snapshot() else {
             return String::new();
         };
         let [spans_ended, spans_delivered] = self
@@ -91,12 +91,16 @@ impl Daemon for AdminDaemon {
         };
         snapshot
             .metrics
-            .render(format, &self.observer.status(&snapshot), &daemon)
+            .render(format, &self.observer.build_status(&snapshot), &daemon)
     }
 
     fn connections(&self, service: Option<String>) -> oneshot::Receiver<ProxyConnections> {
         let (answer, result) = oneshot::channel();
-        let Some((proxy, snapshot)) = self.observer.proxy.upgrade().zip(self.observer.snapshot())
+        let Some((proxy, snapshot)) = self
+            .observer
+            .proxy
+            .upgrade()
+            .zip(self.observer.latest_snapshot())
         else {
             return result;
         };
@@ -104,8 +108,8 @@ impl Daemon for AdminDaemon {
         let own = proxy.list_connections(id);
         let old = self
             .driver
-            .ask(|answer| Notification::ListOldConnections(id, answer));
-        let mut services = self.observer.status(&snapshot).services;
+            .send_request(|answer| Notification::ListOldConnections(id, answer));
+        let mut services = self.observer.build_status(&snapshot).services;
         services.retain(|known| service.as_ref().is_none_or(|name| known.name == *name));
         tokio::spawn(async move {
             // The control loop may hang. The list then lacks the connections of old daemons.
@@ -113,8 +117,9 @@ impl Daemon for AdminDaemon {
             let old = old.into_iter().flatten().flatten();
             tokio::task::spawn_blocking(move || {
                 let own = std::iter::from_fn(move || own.recv_timeout(WORKER_TIMEOUT).ok());
-                let open = own.chain(old.flat_map(|socket| read_list(socket, WORKER_TIMEOUT)));
-                let _ = answer.send(connection_list(open, &snapshot.core, &services));
+                let open =
+                    own.chain(old.flat_map(|socket| read_connection_list(socket, WORKER_TIMEOUT)));
+                let _ = answer.send(build_connection_list(open, &snapshot.core, &services));
             });
         });
         result
@@ -122,15 +127,15 @@ impl Daemon for AdminDaemon {
 
     fn scrape_targets(&self) -> BTreeMap<String, String> {
         self.observer
-            .snapshot()
+            .latest_snapshot()
             .map(|latest| scrape_targets(latest.core.roster(), &latest.node))
             .unwrap_or_default()
     }
 
     fn overrides(&self) -> OverrideList {
-        let snapshot = self.observer.snapshot();
+        let snapshot = self.observer.latest_snapshot();
         snapshot
-            .map(|latest| overrides(&latest.core, &latest.node.identity, latest.now))
+            .map(|latest| list_overrides(&latest.core, &latest.node.identity, latest.now))
             .unwrap_or_default()
     }
 
@@ -140,12 +145,13 @@ impl Daemon for AdminDaemon {
         operator: String,
     ) -> oneshot::Receiver<OverrideResult> {
         let span = tracing::Span::current();
-        self.driver.ask(|answer| Notification::SetOverride {
-            request,
-            operator,
-            answer,
-            span,
-        })
+        self.driver
+            .send_request(|answer| Notification::SetOverride {
+                request,
+                operator,
+                answer,
+                span,
+            })
     }
 
     fn reload(&self, operator: String, scope: ReloadScope) -> oneshot::Receiver<ReloadResult> {
@@ -156,7 +162,7 @@ impl Daemon for AdminDaemon {
         };
         self.reload_requests.send(match scope {
             ReloadScope::Node { force } => {
-                ReloadRequest::Node(requester, Tolerance::of_command(force))
+                ReloadRequest::Node(requester, Tolerance::from_force_flag(force))
             }
             ReloadScope::Cluster {
                 without,
@@ -178,7 +184,7 @@ impl Daemon for AdminDaemon {
 
     fn baseline(&self) -> oneshot::Receiver<serde_json::Value> {
         let (answer, result) = oneshot::channel();
-        let baseline = self.driver.ask(Notification::Baseline);
+        let baseline = self.driver.send_request(Notification::Baseline);
         tokio::spawn(async move {
             if let Ok(Ok(json)) = baseline.await.map(serde_json::to_value) {
                 let _ = answer.send(json);
@@ -197,7 +203,7 @@ impl Daemon for AdminDaemon {
                 by: operator,
                 answer: Some(answer),
             };
-            if if_new && !launcher.has_new_program() {
+            if if_new && !launcher.has_new_binary_installed() {
                 reload_requests.send(ReloadRequest::Node(requester, Tolerance::Removals));
             } else {
                 driver.send(Notification::StartNewDaemon(StartReason::Replace {
@@ -221,11 +227,11 @@ impl Daemon for AdminDaemon {
         }
         .emit();
         self.driver
-            .ask(|answer| Notification::Adopt(request, answer))
+            .send_request(|answer| Notification::Adopt(request, answer))
     }
 
     fn forget(&self, node: String, operator: String) -> oneshot::Receiver<Result<(), ErrorReport>> {
-        self.driver.ask(|answer| Notification::Forget {
+        self.driver.send_request(|answer| Notification::Forget {
             node,
             operator,
             answer,
@@ -239,7 +245,7 @@ impl Daemon for AdminDaemon {
 
 /// Lists at most `ProxyConnections::MAX` of the `open` connections, oldest first, with the names of
 /// their services and backends.
-fn connection_list(
+fn build_connection_list(
     mut open: impl Iterator<Item = OpenConnection>,
     core: &Core,
     services: &[Service],

@@ -24,12 +24,12 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::background::inbox::Notification;
-use crate::background::reload::{Checks, Reloads, no_answer};
+use crate::background::reload::{Checks, Reloads, daemon_unavailable_error};
 use crate::cluster::gossip_keys;
 use crate::cluster::reload_messages::{
     Answer, Member, Outcome, ReloadStep, Requests, StepRequest, View,
 };
-use crate::trial::{Forecast, Tolerance, judge};
+use crate::trial::{Forecast, Tolerance, judge_forecasts};
 use crate::upgrade::Requester;
 use chinthe_config::{Config, ErrorReport, Failure, Secret, admin_listeners_digest};
 use chinthe_privileged::launcher::files::Files;
@@ -123,7 +123,7 @@ impl<'a> ClusterReload<'a> {
     /// its files. `by` names the operator, and `force` reloads in spite of a predicted outage.
     /// `is_tried` means that `chinthe apply` has already tried out the files' health checks, so
     /// they don't run again.
-    pub(crate) async fn run(
+    pub(crate) async fn reload_all_nodes(
         &self,
         by: String,
         without: &[String],
@@ -141,7 +141,7 @@ impl<'a> ClusterReload<'a> {
             left_out,
             warnings,
         } = self
-            .check_all(check, without, force)
+            .check_files_on_all_nodes(check, without, force)
             .await
             .inspect_err(|refused| {
                 self.withdraw_request();
@@ -158,7 +158,7 @@ impl<'a> ClusterReload<'a> {
                 &mut own.secrets,
             )));
         let mut applied = self
-            .collect(
+            .request_step_from_nodes(
                 StepRequest {
                     step: ReloadStep::Apply,
                     ..check
@@ -182,13 +182,13 @@ impl<'a> ClusterReload<'a> {
         let hint =
             "the other nodes have reloaded; `chinthe status` shows the configuration of each node";
         let mut reloaded = self
-            .apply(own, by)
+            .apply_checked_files(own, by)
             .await
             .map_err(|report| report.with_hint(hint))?;
         reloaded.warnings.extend(warnings);
         Ok(Reloaded {
             left_out,
-            others: digests(applied, hint)?,
+            others: collect_digests_or_errors(applied, hint)?,
             other_admin_listeners,
             ..reloaded
         })
@@ -201,7 +201,7 @@ impl<'a> ClusterReload<'a> {
         config: &Config,
     ) -> Result<Vec<String>, ErrorReport> {
         let own = admin_listeners_digest(config);
-        let members = self.view().await?.members.into_iter();
+        let members = self.fetch_cluster_view().await?.members.into_iter();
         Ok(members
             .filter_map(|(name, member)| (member.answer?.admin_listeners? != own).then_some(name))
             .collect())
@@ -210,7 +210,7 @@ impl<'a> ClusterReload<'a> {
     /// Runs the first step of a cluster reload: all nodes except those in `without` check their
     /// configuration files. Fails if a node refuses its files, doesn't answer, or has other files
     /// than this node.
-    async fn check_all(
+    async fn check_files_on_all_nodes(
         &self,
         request: StepRequest,
         without: &[String],
@@ -221,15 +221,15 @@ impl<'a> ClusterReload<'a> {
             names,
             cluster,
             ..
-        } = self.view().await?;
-        self.publish(gossip_keys::left_out_nodes(without));
+        } = self.fetch_cluster_view().await?;
+        self.publish_gossip_value(gossip_keys::left_out_nodes_value(without));
         // All nodes run their checks at the same time.
-        self.publish(gossip_keys::reload_request(Some(request)));
+        self.publish_gossip_value(gossip_keys::reload_request_value(Some(request)));
         let deadline = Instant::now() + CHECK_TIMEOUT;
-        let own = self.check(request.is_tried).await;
+        let own = self.read_and_check_files(request.is_tried).await;
         if own.is_err() {
             // The other nodes probably have a copy of the file, and have to report it, too.
-            self.collect(
+            self.request_step_from_nodes(
                 request,
                 members.keys().filter(|name| !without.contains(name)),
                 deadline,
@@ -260,8 +260,10 @@ impl<'a> ClusterReload<'a> {
             )
             .into());
         }
-        let mut checked = self.collect(request, members.keys(), deadline).await?;
-        let members = self.view().await?.members;
+        let mut checked = self
+            .request_step_from_nodes(request, members.keys(), deadline)
+            .await?;
+        let members = self.fetch_cluster_view().await?.members;
         let mut forecasts = vec![(own.node.as_str(), &own.forecast)];
         let mut hints = vec!["no node has reloaded".to_owned()];
         let mut absent = Vec::new();
@@ -281,7 +283,7 @@ impl<'a> ClusterReload<'a> {
                 (Ok(_), Some(answer)) => forecasts.push((name, &answer.forecast)),
                 (Err(_), _) if member.node.is_absent => {
                     absent.push(name.as_str());
-                    hints.push(removal_hint(name, member));
+                    hints.push(hint_to_remove_dead_node(name, member));
                 }
                 _ => {}
             }
@@ -304,12 +306,13 @@ impl<'a> ClusterReload<'a> {
         if let [_] = hints[..] {
             hints.push("every node needs the same valid file".into());
         }
-        let expected = digests(checked, &hints.join("; "))?;
-        let warnings = judge(&forecasts, Tolerance::of_command(force)).map_err(|refused| {
-            self.reloads.store_refusal(&own.digest, &refused);
-            self.refused.notify_one();
-            refused.with_hint("no node has reloaded")
-        })?;
+        let expected = collect_digests_or_errors(checked, &hints.join("; "))?;
+        let warnings =
+            judge_forecasts(&forecasts, Tolerance::from_force_flag(force)).map_err(|refused| {
+                self.reloads.store_refusal(&own.digest, &refused);
+                self.refused.notify_one();
+                refused.with_hint("no node has reloaded")
+            })?;
         Ok(Accepted {
             own,
             expected,
@@ -321,17 +324,17 @@ impl<'a> ClusterReload<'a> {
     /// Publishes the request for a step of a cluster reload by gossip, and waits for the answer of
     /// each of the `nodes`. A node that is stopped, dead, or silent until `deadline` gets an error
     /// as its outcome.
-    async fn collect(
+    async fn request_step_from_nodes(
         &self,
         request: StepRequest,
         nodes: impl Iterator<Item = &String>,
         deadline: Instant,
     ) -> Result<BTreeMap<String, Outcome>, ErrorReport> {
-        self.publish(gossip_keys::reload_request(Some(request)));
+        self.publish_gossip_value(gossip_keys::reload_request_value(Some(request)));
         let mut outcomes = BTreeMap::new();
         for name in nodes {
             let outcome = loop {
-                match self.view().await?.members.remove(name) {
+                match self.fetch_cluster_view().await?.members.remove(name) {
                     Some(Member {
                         answer: Some(answer),
                         ..
@@ -356,7 +359,7 @@ impl<'a> ClusterReload<'a> {
     /// Answers the `reload --cluster` requests of other nodes until the control loop ends.
     pub(crate) async fn answer_requests(&self, requests: watch::Receiver<Requests>) {
         tokio::select! {
-                    () = self.answer(requests) => {}
+                    () = self.answer_step_requests(requests) => {}
                     () = self.watch_refused_files() => {}
         }
     }
@@ -376,13 +379,13 @@ impl<'a> ClusterReload<'a> {
     async fn watch_refused_files(&self) {
         loop {
             self.refused.notified().await;
-            while !self.reloads.report_validity().await {
+            while !self.reloads.recheck_refused_files().await {
                 sleep(VALIDITY_INTERVAL).await;
             }
         }
     }
 
-    async fn answer(&self, mut requests: watch::Receiver<Requests>) {
+    async fn answer_step_requests(&self, mut requests: watch::Receiver<Requests>) {
         let mut answers: BTreeMap<String, Answer> = BTreeMap::new();
         let mut stored: BTreeMap<u64, CheckedFiles> = BTreeMap::new();
         while requests.changed().await.is_ok() {
@@ -401,16 +404,18 @@ impl<'a> ClusterReload<'a> {
                 }
                 let outcome = match (request.step, stored.remove(&request.id)) {
                     (ReloadStep::Check, _) => self
-                        .check(request.is_tried)
+                        .read_and_check_files(request.is_tried)
                         .await
                         .map(|checked| stored.entry(request.id).or_insert(checked).digest.clone()),
                     (ReloadStep::Apply, Some(checked)) => self
-                        .apply(checked, format!("operator on {name}"))
+                        .apply_checked_files(checked, format!("operator on {name}"))
                         .await
                         .map(|reloaded| reloaded.config),
                     // No checked files are stored, so this daemon has started after the check step.
                     // It has read its files at that start.
-                    (ReloadStep::Apply, None) => self.view().await.map(|view| view.digest),
+                    (ReloadStep::Apply, None) => {
+                        self.fetch_cluster_view().await.map(|view| view.digest)
+                    }
                 };
                 let outcome = outcome.map_err(|refused| refused.first_message().to_owned());
                 let admin_listeners = stored
@@ -435,13 +440,13 @@ impl<'a> ClusterReload<'a> {
         }
     }
 
-    async fn check(&self, is_tried: bool) -> Result<CheckedFiles, ErrorReport> {
+    async fn read_and_check_files(&self, is_tried: bool) -> Result<CheckedFiles, ErrorReport> {
         let read_at = Instant::now();
         let watch = |_: &ErrorReport| self.refused.notify_one();
-        let files = self.reloads.read().await.inspect_err(watch)?;
+        let files = self.reloads.read_files().await.inspect_err(watch)?;
         let (valid, forecast) = self
             .reloads
-            .try_out(files.clone(), is_tried)
+            .dry_run_reload(files.clone(), is_tried)
             .await
             .inspect_err(watch)?;
         Ok(CheckedFiles {
@@ -455,18 +460,18 @@ impl<'a> ClusterReload<'a> {
         })
     }
 
-    async fn apply(&self, mut checked: CheckedFiles, by: String) -> ReloadResult {
+    async fn apply_checked_files(&self, mut checked: CheckedFiles, by: String) -> ReloadResult {
         if checked.read_at < self.latest_read.get() {
             let accepted = checked.digest;
-            checked = self.check(false).await?;
+            checked = self.read_and_check_files(false).await?;
             if checked.digest != accepted {
-                judge(&[(&checked.node, &checked.forecast)], Tolerance::Usual)?;
+                judge_forecasts(&[(&checked.node, &checked.forecast)], Tolerance::Usual)?;
             }
         }
         self.latest_read.set(checked.read_at);
         let (answer, result) = oneshot::channel();
         self.reloads
-            .apply(
+            .check_and_submit_files(
                 Ok(checked.files),
                 Checks::Skip,
                 Requester {
@@ -475,36 +480,36 @@ impl<'a> ClusterReload<'a> {
                 },
             )
             .await;
-        result.await.map_err(|_| no_answer())?
+        result.await.map_err(|_| daemon_unavailable_error())?
     }
 
     fn withdraw_request(&self) {
         let values = vec![
-            gossip_keys::reload_request(None),
-            gossip_keys::left_out_nodes(&[]),
+            gossip_keys::reload_request_value(None),
+            gossip_keys::left_out_nodes_value(&[]),
         ];
         self.reloads.inbox.send(Notification::Publish(values));
     }
 
     fn publish_answers(&self, answers: &BTreeMap<String, Answer>) {
-        let values = gossip_keys::reload_answers(answers.clone());
+        let values = gossip_keys::reload_answer_values(answers.clone());
         self.reloads.inbox.send(Notification::Publish(values));
     }
 
-    fn publish(&self, value: (String, String)) {
+    fn publish_gossip_value(&self, value: (String, String)) {
         self.reloads.inbox.send(Notification::Publish(vec![value]));
     }
 
-    async fn view(&self) -> Result<View, ErrorReport> {
+    async fn fetch_cluster_view(&self) -> Result<View, ErrorReport> {
         self.reloads
             .inbox
-            .ask(Notification::ViewCluster)
+            .send_request(Notification::ViewCluster)
             .await
-            .map_err(|_| no_answer())
+            .map_err(|_| daemon_unavailable_error())
     }
 }
 
-fn removal_hint(name: &str, member: &Member) -> String {
+fn hint_to_remove_dead_node(name: &str, member: &Member) -> String {
     if member.node.entries.is_empty() {
         format!("if `{name}` is gone for good, run `chinthe forget {name}`")
     } else {
@@ -514,7 +519,7 @@ fn removal_hint(name: &str, member: &Member) -> String {
 
 /// Returns the configuration digest of each node or, if any node has failed, a report with all
 /// errors.
-fn digests(
+fn collect_digests_or_errors(
     outcomes: BTreeMap<String, Outcome>,
     hint: &str,
 ) -> Result<BTreeMap<String, String>, ErrorReport> {

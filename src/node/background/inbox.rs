@@ -122,7 +122,7 @@ enum Subject {
 type Overflow = Arc<Mutex<BTreeMap<Subject, Notification>>>;
 
 impl Notification {
-    fn subject(&self) -> Option<Subject> {
+    fn overflow_subject(&self) -> Option<Subject> {
         Some(match self {
             Self::Health(HealthReport::Path { number, .. }) => Subject::Path(*number),
             Self::Health(HealthReport::Notified { change, .. }) => Subject::Notified(change.vip.id),
@@ -169,7 +169,7 @@ pub(crate) struct DriverInbox {
     wakeup: Arc<OwnedFd>,
 }
 
-pub(crate) fn inbox() -> io::Result<(InboxSender, DriverInbox)> {
+pub(crate) fn inbox_channel() -> io::Result<(InboxSender, DriverInbox)> {
     let wakeup = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
     let (sender, queue) = sync_channel(CAPACITY);
     let reports = Arc::default();
@@ -195,7 +195,7 @@ impl InboxSender {
     /// Queues a notification for the control loop. Never waits for a free place: [`CAPACITY`]
     /// describes what happens if the queue is full.
     pub(crate) fn send(&self, notification: Notification) {
-        let Some(subject) = notification.subject() else {
+        let Some(subject) = notification.overflow_subject() else {
             self.try_send(notification);
             return;
         };
@@ -234,7 +234,7 @@ impl InboxSender {
     /// Sends the control loop the notification that `question` builds around a reply channel, and
     /// returns the receiver of the reply. The receiver gets an error if the notification is
     /// dropped.
-    pub(crate) fn ask<T>(
+    pub(crate) fn send_request<T>(
         &self,
         question: impl FnOnce(oneshot::Sender<T>) -> Notification,
     ) -> oneshot::Receiver<T> {
@@ -246,7 +246,7 @@ impl InboxSender {
 
 impl DriverInbox {
     /// Removes and returns all queued notifications.
-    pub(crate) fn take(&self) -> Vec<Notification> {
+    pub(crate) fn take_all(&self) -> Vec<Notification> {
         let _ = rustix::io::read(&*self.wakeup, &mut [0; 8]);
         let mut notifications: Vec<_> = self.queue.try_iter().take(CAPACITY).collect();
         // If a sender has the lock, these reports wait for the next round.
@@ -271,22 +271,22 @@ mod tests {
 
     #[test]
     fn notifications_that_do_not_fit_are_dropped() {
-        let (sender, inbox) = inbox().unwrap();
+        let (sender, inbox) = inbox_channel().unwrap();
         for _ in 0..CAPACITY + 10 {
             sender.send(Notification::Seed {
                 name: String::new(),
                 addresses: Vec::new(),
             });
         }
-        assert_eq!(inbox.take().len(), CAPACITY);
-        assert_eq!(inbox.take().len(), 0);
+        assert_eq!(inbox.take_all().len(), CAPACITY);
+        assert_eq!(inbox.take_all().len(), 0);
         sender.send(Notification::Terminate);
-        assert!(matches!(inbox.take()[..], [Notification::Terminate]));
+        assert!(matches!(inbox.take_all()[..], [Notification::Terminate]));
     }
 
     #[test]
     fn a_repeated_health_result_does_not_wake_the_driver() {
-        let (sender, inbox) = inbox().unwrap();
+        let (sender, inbox) = inbox_channel().unwrap();
         for (is_repeated, wakes) in [(true, false), (false, true)] {
             let backend = chinthe_core::BackendId(1);
             let outcome = Ok(std::time::Duration::ZERO);
@@ -300,25 +300,28 @@ mod tests {
             };
             sender.send(Notification::Health(HealthReport::Backend(result)));
             assert_eq!(rustix::io::read(&inbox, &mut [0; 8]).is_ok(), wakes);
-            assert_eq!(inbox.take().len(), 1);
+            assert_eq!(inbox.take_all().len(), 1);
         }
     }
 
     #[test]
     fn a_signal_arrives_after_a_flood_of_reports() {
-        let (sender, inbox) = inbox().unwrap();
+        let (sender, inbox) = inbox_channel().unwrap();
         let service = chinthe_core::ServiceId(1);
         let report = || sender.send(Notification::Proxy(ProxyReport::NoBackend { service }));
         (0..CAPACITY).for_each(|_| report());
         sender.send(Notification::Terminate);
-        assert!(matches!(inbox.take().last(), Some(Notification::Terminate)));
+        assert!(matches!(
+            inbox.take_all().last(),
+            Some(Notification::Terminate)
+        ));
         report();
-        assert_eq!(inbox.take().len(), 1);
+        assert_eq!(inbox.take_all().len(), 1);
     }
 
     #[test]
     fn an_operator_learns_that_a_request_did_not_fit() {
-        let (sender, inbox) = inbox().unwrap();
+        let (sender, inbox) = inbox_channel().unwrap();
         let send_request = || {
             let target = chinthe_core::OverrideTarget::Node { node: "ha1".into() };
             let request = OverrideRequest {
@@ -353,7 +356,7 @@ mod tests {
 
     #[test]
     fn a_full_inbox_keeps_the_latest_outcome_of_each_path_check() {
-        let (sender, inbox) = inbox().unwrap();
+        let (sender, inbox) = inbox_channel().unwrap();
         let checks = 2 * CAPACITY as u64;
         for outcome in [PathOutcome::Impossible, PathOutcome::Works] {
             for number in 0..checks {
@@ -364,7 +367,7 @@ mod tests {
             }
         }
         let mut latest = BTreeMap::new();
-        for notification in inbox.take() {
+        for notification in inbox.take_all() {
             if let Notification::Health(HealthReport::Path { number, outcome }) = notification {
                 latest.insert(number, outcome);
             }

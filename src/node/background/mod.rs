@@ -71,7 +71,7 @@ pub(super) enum ReloadRequest {
     Refused(String),
 }
 
-pub(super) fn reload_requests() -> (ReloadRequests, Receiver<ReloadRequest>) {
+pub(super) fn reload_request_channel() -> (ReloadRequests, Receiver<ReloadRequest>) {
     let (sender, requests) = channel(MAX_RELOAD_REQUESTS);
     (ReloadRequests(sender), requests)
 }
@@ -126,10 +126,12 @@ impl Background {
                         tokio::join!(
                             tasks.exchange_events,
                             serve_admin(tasks.admin, tasks.sources),
-                            tasks.observer.report(tasks.summaries, |values| inbox
-                                .send(Notification::Publish(values))),
+                            tasks
+                                .observer
+                                .run_problem_reporting(tasks.summaries, |values| inbox
+                                    .send(Notification::Publish(values))),
                             resolve_seeds(tasks.seed_names, inbox),
-                            read_configuration(
+                            handle_reload_requests(
                                 reload_requests,
                                 tasks.restored,
                                 &reloads,
@@ -172,14 +174,14 @@ async fn serve_admin(listeners: admin::Listeners, sources: admin::Sources) {
 }
 
 /// Handles reload requests one after the other, so that the last request reads the latest file.
-async fn read_configuration(
+async fn handle_reload_requests(
     mut requests: Receiver<ReloadRequest>,
     restored: Option<FilesDigest>,
     reloads: &Reloads,
     cluster_reload: &ClusterReload<'_>,
 ) {
     if let Some(restored) = restored {
-        reloads.report_other_files(restored).await;
+        reloads.report_unapplied_files(restored).await;
     }
     while let Some(request) = requests.recv().await {
         match request {
@@ -195,7 +197,7 @@ async fn read_configuration(
                 if let Some(answer) = requester.answer.filter(|answer| !answer.is_closed()) {
                     let _ = answer.send(
                         cluster_reload
-                            .run(requester.by, &without, force, is_tried)
+                            .reload_all_nodes(requester.by, &without, force, is_tried)
                             .await,
                     );
                 }
@@ -203,7 +205,11 @@ async fn read_configuration(
             ReloadRequest::Node(requester, tolerance) => {
                 cluster_reload.discard_checked_files();
                 reloads
-                    .apply(reloads.read().await, Checks::Run(tolerance), requester)
+                    .check_and_submit_files(
+                        reloads.read_files().await,
+                        Checks::Run(tolerance),
+                        requester,
+                    )
                     .await;
             }
         }
@@ -218,7 +224,7 @@ pub(super) struct SeedName {
     port: u16,
 }
 
-pub(super) fn seed_names(config: &Config) -> Vec<SeedName> {
+pub(super) fn seed_host_names(config: &Config) -> Vec<SeedName> {
     let name = |seed: &Endpoint| match seed {
         Endpoint::Name(name, port) => Some(SeedName {
             name: name.clone(),

@@ -46,7 +46,7 @@ pub(crate) struct RunningNode {
 }
 
 impl RunningNode {
-    pub(super) fn validate(&self, files: &Files) -> Result<Valid, ErrorReport> {
+    pub(super) fn validate_files(&self, files: &Files) -> Result<Valid, ErrorReport> {
         // Keep the running identity. If the node's entry in `cluster.nodes` has changed, the
         // reload starts a new daemon, which identifies the node again.
         let identity = self.node.identity.clone();
@@ -59,23 +59,23 @@ impl RunningNode {
 
     /// Runs the trial of the new configuration `valid`, and returns what it predicts for this
     /// node's services and VIPs.
-    pub(super) fn forecast(&self, valid: &Valid) -> Result<Forecast, Failure> {
+    pub(super) fn forecast_reload(&self, valid: &Valid) -> Result<Forecast, Failure> {
         let trial = Trial {
             config: &valid.node.config,
             running: Some(&self.node.config),
         };
-        trial.forecast(&self.baseline)
+        trial.run_and_forecast(&self.baseline)
     }
 
-    pub(super) fn prepare(
+    pub(super) fn prepare_reload(
         &self,
         valid: Valid,
         launcher: &Launcher,
         is_trial: bool,
     ) -> Result<Checked, ErrorReport> {
         let running = &self.baseline.running;
-        running.check_voters(&valid.node.config)?;
-        Ok(prepare(
+        running.check_voter_change(&valid.node.config)?;
+        Ok(choose_reload_method(
             &self.node.config,
             &self.in_use,
             running,
@@ -88,7 +88,7 @@ impl RunningNode {
 
 /// Decides whether a reload needs a new daemon. If not, opens the listeners that are not `in_use`
 /// yet. With `is_trial` the reload is only a dry run, and the new listeners accept no clients.
-fn prepare(
+fn choose_reload_method(
     current: &Config,
     in_use: &BTreeSet<Listener>,
     running: &Running,
@@ -108,7 +108,7 @@ fn prepare(
         });
     }
     check_node_port_is_free(&current.admin, &config.admin, identity.address)?;
-    let configured: BTreeSet<Listener> = listeners::configured(config).collect();
+    let configured: BTreeSet<Listener> = listeners::configured_listeners(config).collect();
     let new = configured
         .difference(in_use)
         .filter(|new| !(is_trial && running.loses_datagrams_to(**new)));
@@ -143,7 +143,7 @@ mod tests {
     use chinthe_config::Identity;
 
     fn check(current: &Config, config: Config, identity: Identity) -> Result<Checked, Failure> {
-        let in_use = listeners::configured(current).collect();
+        let in_use = listeners::configured_listeners(current).collect();
         let valid = Valid {
             node: Node {
                 config: config.into(),
@@ -158,12 +158,12 @@ mod tests {
             certificate: None,
             interfaces: Vec::new(),
         };
-        prepare(
+        choose_reload_method(
             current,
             &in_use,
             &Running::default(),
             valid,
-            &Launcher::missing(),
+            &Launcher::disconnected_for_tests(),
             false,
         )
     }

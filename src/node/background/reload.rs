@@ -12,9 +12,9 @@ use tokio::task::spawn_blocking;
 
 use crate::background::inbox::{InboxSender, Notification};
 use crate::background::preparation::{Current, Method, RunningNode};
-use crate::setup::errors::launcher_error;
+use crate::setup::errors::launcher_read_error;
 use crate::setup::validation::Valid;
-use crate::trial::{Forecast, Tolerance, judge};
+use crate::trial::{Forecast, Tolerance, judge_forecasts};
 use crate::upgrade::{Requester, StartReason};
 use chinthe_config::{self as config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
@@ -69,17 +69,17 @@ impl Reloads {
         }
     }
 
-    pub(crate) async fn read(&self) -> Result<Files, ErrorReport> {
+    pub(crate) async fn read_files(&self) -> Result<Files, ErrorReport> {
         let launcher = Arc::clone(&self.launcher);
-        let read = spawn_blocking(move || launcher.read_files())
+        let read = spawn_blocking(move || launcher.read_config_files())
             .await
-            .map_err(|_| no_answer())?;
-        read.map_err(|error| launcher_error(&error).into())
+            .map_err(|_| daemon_unavailable_error())?;
+        read.map_err(|error| launcher_read_error(&error).into())
     }
 
     /// Checks the configuration files of a reload, and passes the result to the control loop, which
     /// applies them or reports why they are refused.
-    pub(crate) async fn apply(
+    pub(crate) async fn check_and_submit_files(
         &self,
         files: Result<Files, ErrorReport>,
         checks: Checks,
@@ -87,21 +87,21 @@ impl Reloads {
     ) {
         let _turn = self.turn.lock().await;
         let is_signal = requester.answer.is_none();
-        let Some(current) = self.current(is_signal).await else {
+        let Some(current) = self.fetch_running_node(is_signal).await else {
             return;
         };
-        let tried = run_blocking(move || try_for_reload(&files?, &current?, checks)).await;
+        let tried = run_blocking(move || validate_and_try_files(&files?, &current?, checks)).await;
         // The checks can take seconds, in which listeners and voters can change.
-        let Some(current) = self.current(is_signal).await else {
+        let Some(current) = self.fetch_running_node(is_signal).await else {
             return;
         };
         let checked = match tried {
             Ok((valid, warnings)) => {
                 requester.answer = requester
                     .answer
-                    .map(|answer| with_warnings(answer, warnings));
+                    .map(|answer| sender_adding_warnings(answer, warnings));
                 let launcher = Arc::clone(&self.launcher);
-                run_blocking(move || current?.prepare(valid, &launcher, false)).await
+                run_blocking(move || current?.prepare_reload(valid, &launcher, false)).await
             }
             Err(refused) => Err(refused),
         };
@@ -112,24 +112,27 @@ impl Reloads {
     /// Tries a reload with `files` without applying it. Returns the validated configuration, and
     /// the forecast of what this node would serve with it. With `is_tried`, `chinthe apply` has
     /// already run the health checks, so they are skipped and the forecast is empty.
-    pub(crate) async fn try_out(
+    pub(crate) async fn dry_run_reload(
         &self,
         files: Files,
         is_tried: bool,
     ) -> Result<(Valid, Forecast), ErrorReport> {
         let _turn = self.turn.lock().await;
         self.refusal.take();
-        let running = self.current(false).await.ok_or_else(no_answer)??;
+        let running = self
+            .fetch_running_node(false)
+            .await
+            .ok_or_else(daemon_unavailable_error)??;
         let HostTrial {
             running,
             mut valid,
             needs_new_daemon,
-        } = self.try_on_host(files, running).await?;
+        } = self.try_files_on_host(files, running).await?;
         if needs_new_daemon {
             let result = self
                 .inbox
-                .ask(|answer| Notification::StartNewDaemon(StartReason::Trial(answer)));
-            let result = result.await.map_err(|_| no_answer())?;
+                .send_request(|answer| Notification::StartNewDaemon(StartReason::Trial(answer)));
+            let result = result.await.map_err(|_| daemon_unavailable_error())?;
             valid.node.digest =
                 result.inspect_err(|error| self.store_refusal(&valid.node.digest, error))?;
         }
@@ -137,7 +140,7 @@ impl Reloads {
             return Ok((valid, Forecast::default()));
         }
         run_blocking(move || {
-            let forecast = running.forecast(&valid)?;
+            let forecast = running.forecast_reload(&valid)?;
             Ok((valid, forecast))
         })
         .await
@@ -145,9 +148,9 @@ impl Reloads {
 
     /// The digest of the configuration on disk; `None` if it is invalid.
     pub(crate) async fn digest_of_files(&self) -> Option<String> {
-        let files = self.read().await.ok()?;
-        let running = self.current(false).await?.ok()?;
-        let digest = run_blocking(move || Ok(running.validate(&files)?.node.digest));
+        let files = self.read_files().await.ok()?;
+        let running = self.fetch_running_node(false).await?.ok()?;
+        let digest = run_blocking(move || Ok(running.validate_files(&files)?.node.digest));
         digest.await.ok()
     }
 
@@ -162,12 +165,15 @@ impl Reloads {
 
     /// Checks the configuration files on disk again, and reports to the control loop whether they
     /// are still refused. Returns true if they are known to be valid.
-    pub(crate) async fn report_validity(&self) -> bool {
+    pub(crate) async fn recheck_refused_files(&self) -> bool {
         let _turn = self.turn.lock().await;
-        let Some(Ok(running)) = self.current(false).await else {
+        let Some(Ok(running)) = self.fetch_running_node(false).await else {
             return false;
         };
-        let tried = async { self.try_on_host(self.read().await?, running).await };
+        let tried = async {
+            self.try_files_on_host(self.read_files().await?, running)
+                .await
+        };
         let error = match tried.await {
             Ok(HostTrial { running, valid, .. }) => {
                 let is_pending = |refusal: &Refusal| {
@@ -189,20 +195,20 @@ impl Reloads {
     /// After a crash the daemon restarts with the last working files, whose digest is `restored`.
     /// If the files on disk differ from them, this reports a refused reload, so that the operator
     /// sees that they are not in force.
-    pub(crate) async fn report_other_files(&self, restored: FilesDigest) {
+    pub(crate) async fn report_unapplied_files(&self, restored: FilesDigest) {
         let _turn = self.turn.lock().await;
         let Some(files) = self
-            .read()
+            .read_files()
             .await
             .ok()
             .filter(|files| files.digest() != restored)
         else {
             return;
         };
-        let Some(Ok(running)) = self.current(false).await else {
+        let Some(Ok(running)) = self.fetch_running_node(false).await else {
             return;
         };
-        let refused = self.try_on_host(files, running).await.err().unwrap_or_else(|| {
+        let refused = self.try_files_on_host(files, running).await.err().unwrap_or_else(|| {
             let message = "the files differ from those of the last reload, and the restart after a crash has not applied them";
             Failure::new(message, "`chinthe reload` applies them").into()
         });
@@ -217,23 +223,24 @@ impl Reloads {
 
     /// Asks the control loop for the state of the running node. `None` if the loop's inbox is full,
     /// or if the loop postpones a reload by SIGHUP (`is_signal`) because a new daemon is starting.
-    async fn current(&self, is_signal: bool) -> Option<Current> {
+    async fn fetch_running_node(&self, is_signal: bool) -> Option<Current> {
         self.inbox
-            .ask(|answer| Notification::BeginReload { is_signal, answer })
+            .send_request(|answer| Notification::BeginReload { is_signal, answer })
             .await
             .ok()
     }
 
     /// Validates `files` against this host, and tests whether their new listeners can be opened.
     /// Runs no health checks, and applies nothing.
-    async fn try_on_host(
+    async fn try_files_on_host(
         &self,
         files: Files,
         running: RunningNode,
     ) -> Result<HostTrial, ErrorReport> {
         let launcher = Arc::clone(&self.launcher);
         run_blocking(move || {
-            let checked = running.prepare(running.validate(&files)?, &launcher, true)?;
+            let checked =
+                running.prepare_reload(running.validate_files(&files)?, &launcher, true)?;
             Ok(HostTrial {
                 running,
                 valid: checked.valid,
@@ -247,19 +254,19 @@ impl Reloads {
 /// Validates the configuration files of a reload and, if `checks` asks for it and they differ from
 /// the running ones, tries out their health checks. Returns the configuration and the warnings
 /// about it, which it also logs.
-fn try_for_reload(
+fn validate_and_try_files(
     files: &Files,
     running: &RunningNode,
     checks: Checks,
 ) -> Result<(Valid, Vec<Failure>), ErrorReport> {
-    let valid = running.validate(files)?;
+    let valid = running.validate_files(files)?;
     valid.log_warnings();
     let mut warnings: Vec<_> = valid.lints.iter().map(config::Lint::with_line).collect();
     if let Checks::Run(tolerance) = checks
         && valid.node.config != running.node.config
     {
-        let forecast = running.forecast(&valid)?;
-        for warning in judge(&[(&running.baseline.node, &forecast)], tolerance)? {
+        let forecast = running.forecast_reload(&valid)?;
+        for warning in judge_forecasts(&[(&running.baseline.node, &forecast)], tolerance)? {
             tracing::warn!("{warning}");
             warnings.push(warning);
         }
@@ -270,12 +277,14 @@ fn try_for_reload(
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ErrorReport> + Send + 'static,
 ) -> Result<T, ErrorReport> {
-    spawn_blocking(work).await.map_err(|_| no_answer())?
+    spawn_blocking(work)
+        .await
+        .map_err(|_| daemon_unavailable_error())?
 }
 
 /// Wraps the reply channel `answer` of a reload: the returned sender adds `warnings` to a
 /// successful result, and passes the result on to `answer`.
-fn with_warnings(
+fn sender_adding_warnings(
     answer: oneshot::Sender<ReloadResult>,
     warnings: Vec<Failure>,
 ) -> oneshot::Sender<ReloadResult> {
@@ -291,7 +300,7 @@ fn with_warnings(
     sender
 }
 
-pub(crate) fn no_answer() -> ErrorReport {
+pub(crate) fn daemon_unavailable_error() -> ErrorReport {
     let hint = "`chinthe status` shows the configuration of each node";
     Failure::new("the daemon is stopping or overloaded", hint).into()
 }

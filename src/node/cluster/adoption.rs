@@ -80,7 +80,11 @@ enum MigrationStep {
 impl Router {
     /// Requests a raw VRRP socket from the launcher, the privileged main process, without blocking.
     /// Call it repeatedly: it returns `None` until the launcher's reply has arrived.
-    fn open(&mut self, vip: &str, launcher: &Arc<Launcher>) -> Option<io::Result<OwnedFd>> {
+    fn poll_open_socket(
+        &mut self,
+        vip: &str,
+        launcher: &Arc<Launcher>,
+    ) -> Option<io::Result<OwnedFd>> {
         if let Some(thread) = self.opening.take_if(|thread| thread.is_finished()) {
             return thread.join().ok();
         }
@@ -89,7 +93,7 @@ impl Router {
             let launcher = Arc::clone(launcher);
             match thread::Builder::new()
                 .name("vrrp".into())
-                .spawn(move || launcher.open_vrrp(&vip))
+                .spawn(move || launcher.open_vrrp_socket(&vip))
             {
                 Ok(thread) => self.opening = Some(thread),
                 Err(error) => return Some(Err(error)),
@@ -98,15 +102,15 @@ impl Router {
         None
     }
 
-    fn send(&mut self, priority: u8, now: Time) {
+    fn send_advertisement(&mut self, priority: u8, now: Time) {
         if let Some(Err(error)) = self.socket.as_ref().map(|socket| socket.send(priority)) {
-            self.fail(error.to_string(), now);
+            self.close_socket_after_error(error.to_string(), now);
         }
     }
 
     /// Logs a socket error and closes the socket. A new one is opened after `RETRY_TIME`, because
     /// the interface may have been replaced.
-    fn fail(&mut self, error: String, now: Time) {
+    fn close_socket_after_error(&mut self, error: String, now: Time) {
         if self
             .failure
             .as_ref()
@@ -118,16 +122,16 @@ impl Router {
         self.failure = Some((now, error));
     }
 
-    fn resign(&mut self, now: Time) {
-        self.read();
+    fn send_resignation(&mut self, now: Time) {
+        self.receive_advertisements();
         // Forget a matching advertisement, but keep a mismatch for the error message. keepalived
         // may send nothing more while it receives advertisements that it refuses.
         self.received = self.received.filter(Result::is_err);
         self.advertise_at = None;
-        self.send(RESIGNED, now);
+        self.send_advertisement(RESIGNED, now);
     }
 
-    fn read(&mut self) {
+    fn receive_advertisements(&mut self) {
         self.received = self
             .socket
             .as_ref()
@@ -139,7 +143,7 @@ impl Router {
 impl Adoption {
     /// Starts to move a VIP from keepalived to this node (`chinthe adopt`), or back (`--undo`). The
     /// result or a refusal goes to `answer`. Returns the inputs for the core.
-    pub(crate) fn begin(
+    pub(crate) fn start_migration(
         &mut self,
         request: AdoptRequest,
         answer: oneshot::Sender<AdoptResult>,
@@ -147,7 +151,7 @@ impl Adoption {
         config: &Config,
         now: Time,
     ) -> Vec<Input> {
-        let vips = match self.check(&request, core, config, now) {
+        let vips = match self.validate_request(&request, core, config, now) {
             Ok(vips) if request.undo || vips.iter().any(|vip| core.holder(*vip, now).is_none()) => {
                 vips
             }
@@ -170,7 +174,8 @@ impl Adoption {
                 is_offered: request.undo,
             })
             .collect();
-        self.routers_of(&vips).for_each(|router| router.resign(now));
+        self.vrrp_routers_of(&vips)
+            .for_each(|router| router.send_resignation(now));
         self.request = Some(Migration {
             name: request.vip,
             vips,
@@ -182,7 +187,7 @@ impl Adoption {
     }
 
     /// Checks that this node can carry out `chinthe adopt` now. Returns the VIPs that would move.
-    fn check(
+    fn validate_request(
         &self,
         request: &AdoptRequest,
         core: &Core,
@@ -281,14 +286,14 @@ impl Adoption {
                 .is_none_or(|(at, _)| now.since(*at) >= RETRY_TIME);
             if router.socket.is_none()
                 && is_due
-                && let Some(opened) = router.open(&vip.name, launcher)
+                && let Some(opened) = router.poll_open_socket(&vip.name, launcher)
             {
                 match opened.and_then(|raw| VrrpSocket::new(raw, vrrp, interface)) {
                     Ok(socket) => {
                         router.socket = Some(socket);
                         router.advertise_at = None;
                     }
-                    Err(error) => router.fail(error.to_string(), now),
+                    Err(error) => router.close_socket_after_error(error.to_string(), now),
                 }
             }
             self.routers.insert(id, router);
@@ -297,7 +302,11 @@ impl Adoption {
 
     /// Sends the VRRP advertisements that are due, and continues a running `chinthe adopt`. No
     /// timer is needed, because the control loop calls this often enough.
-    pub(crate) fn update(&mut self, core: &Core, now: Time) -> Vec<Input> {
+    pub(crate) fn advertise_and_continue_migration(
+        &mut self,
+        core: &Core,
+        now: Time,
+    ) -> Vec<Input> {
         for (vip, router) in &mut self.routers {
             let request = self
                 .request
@@ -320,10 +329,10 @@ impl Adoption {
                         .next()
                         .is_none()
                 {
-                    router.resign(now);
+                    router.send_resignation(now);
                 }
             } else if router.advertise_at.is_none_or(|at| now >= at) {
-                router.send(HIGHEST, now);
+                router.send_advertisement(HIGHEST, now);
                 router.advertise_at = router.socket.as_ref().map(|socket| now + socket.interval());
             }
         }
@@ -331,7 +340,7 @@ impl Adoption {
             return Vec::new();
         };
         let step = request.step;
-        if let Some(result) = self.advance(&mut request, core, now) {
+        if let Some(result) = self.advance_migration(&mut request, core, now) {
             // The send fails only if the admin client has disconnected.
             let _ = request.answer.send(result);
             return request
@@ -353,7 +362,12 @@ impl Adoption {
     }
 
     /// Moves a running `chinthe adopt` to its next step. Returns the result when it has ended.
-    fn advance(&mut self, request: &mut Migration, core: &Core, now: Time) -> Option<AdoptResult> {
+    fn advance_migration(
+        &mut self,
+        request: &mut Migration,
+        core: &Core,
+        now: Time,
+    ) -> Option<AdoptResult> {
         let Migration {
             name,
             vips,
@@ -361,9 +375,10 @@ impl Adoption {
             ends_at,
             ..
         } = request;
-        self.routers_of(vips).for_each(Router::read);
+        self.vrrp_routers_of(vips)
+            .for_each(Router::receive_advertisements);
         let is_answered = self
-            .routers_of(vips)
+            .vrrp_routers_of(vips)
             .all(|router| router.received == Some(Ok(())));
         let held = vips
             .iter()
@@ -376,7 +391,8 @@ impl Adoption {
                 *ends_at = now + STEP_TIME;
             }
             MigrationStep::Testing { number } if is_answered => {
-                self.routers_of(vips).for_each(|router| router.resign(now));
+                self.vrrp_routers_of(vips)
+                    .for_each(|router| router.send_resignation(now));
                 *step = MigrationStep::Testing { number: number + 1 };
                 *ends_at = now + ANSWER_TIME;
             }
@@ -408,7 +424,7 @@ impl Adoption {
             }
             MigrationStep::Displacing => {
                 let reason = self
-                    .routers_of(vips)
+                    .vrrp_routers_of(vips)
                     .find_map(|router| router.received?.err());
                 let reason = reason.unwrap_or("it does not react to this node's advertisements");
                 let hint = "compare `vrrp` with keepalived.conf, and allow IP protocol 112 between the nodes";
@@ -425,7 +441,7 @@ impl Adoption {
         None
     }
 
-    fn routers_of(&mut self, vips: &[VipId]) -> impl Iterator<Item = &mut Router> {
+    fn vrrp_routers_of(&mut self, vips: &[VipId]) -> impl Iterator<Item = &mut Router> {
         self.routers
             .iter_mut()
             .filter(|(vip, _)| vips.contains(vip))

@@ -35,7 +35,7 @@ pub(crate) fn set_wall_clock(advertisement: &mut Advertisement) {
 impl ClockOffsets {
     /// Measures and stores the offset of a member's wall clock, from the send time in its
     /// advertisement. The advertisement arrived `age` before `now`.
-    pub(crate) fn record(
+    pub(crate) fn record_sample(
         &mut self,
         member: MemberId,
         advertisement: &Advertisement,
@@ -60,7 +60,7 @@ impl ClockOffsets {
     }
 
     /// How far a member's wall clock is ahead of this node's. `None` before its first advertisement.
-    pub(crate) fn ahead(&self, member: MemberId) -> Option<SignedDuration> {
+    pub(crate) fn estimated_offset(&self, member: MemberId) -> Option<SignedDuration> {
         let samples = self.0.get(&member)?;
         let latest = *samples.back()?;
         // The highest sample has had the shortest delay. One from before a step is wrong now.
@@ -83,8 +83,10 @@ mod tests {
                 wall_clock_microseconds,
                 ..Advertisement::default()
             };
-            offsets.record(MemberId(1), &advertisement, Duration::from_micros(7), now);
-            offsets.ahead(MemberId(1)).map(|ahead| ahead.as_micros())
+            offsets.record_sample(MemberId(1), &advertisement, Duration::from_micros(7), now);
+            offsets
+                .estimated_offset(MemberId(1))
+                .map(|ahead| ahead.as_micros())
         };
         assert_eq!(record(1_005_000, 300), Some(5_000_307));
         assert_eq!(record(1_004_980, 0), Some(5_000_307), "20 ms late");

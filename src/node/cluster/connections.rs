@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use std::time::Duration;
 
-use crate::cluster::gossip_keys::{read_slots, write_slots};
+use crate::cluster::gossip_keys::{encode_numbered_values, parse_numbered_values};
 use chinthe_core::{Time, VipId};
 use chinthe_proxy::Counters;
 
@@ -33,7 +33,7 @@ impl OwnConnections {
     /// This node's connection counts as gossip keys and values, recomputed once per `INTERVAL`. The
     /// counts are spread over a fixed number of keys. Unused keys get an empty value, and counts
     /// that don't fit are left out.
-    pub(crate) fn values(
+    pub(crate) fn gossip_values(
         &mut self,
         counters: &Counters,
         local_connections: &BTreeMap<VipId, u64>,
@@ -59,22 +59,25 @@ impl OwnConnections {
             if entries.len() > SLOTS * ENTRIES_PER_SLOT {
                 entries.sort_by_key(|(_, open, _)| *open == 0);
             }
-            self.values = write_slots(KEY, SLOTS, entries.chunks(ENTRIES_PER_SLOT)).collect();
+            self.values =
+                encode_numbered_values(KEY, SLOTS, entries.chunks(ENTRIES_PER_SLOT)).collect();
         }
         self.values.clone()
     }
 }
 
 /// Parses the connection counts that another node has published, from its gossip values.
-pub(crate) fn parse(values: &BTreeMap<String, String>) -> Connections {
-    let entries = read_slots::<Vec<(u64, u64, u64)>>(values, KEY).flatten();
+pub(crate) fn parse_connection_counts(values: &BTreeMap<String, String>) -> Connections {
+    let entries = parse_numbered_values::<Vec<(u64, u64, u64)>>(values, KEY).flatten();
     entries
         .map(|(id, open, total)| (id, (open, total)))
         .collect()
 }
 
 /// Adds up the connection counts of several nodes, for each service, backend and VIP.
-pub(crate) fn sum<'a>(nodes: impl Iterator<Item = &'a Connections>) -> Connections {
+pub(crate) fn sum_connection_counts<'a>(
+    nodes: impl Iterator<Item = &'a Connections>,
+) -> Connections {
     let mut sums = Connections::new();
     for (id, (open, total)) in nodes.flatten() {
         let sum = sums.entry(*id).or_default();
@@ -97,8 +100,9 @@ mod tests {
             counted.connections = 7;
             counted.active = u64::from(id == 4999);
         }
-        let values = OwnConnections::default().values(&counters, &BTreeMap::new(), Time::ZERO);
-        let parsed = parse(&values.into_iter().collect());
+        let values =
+            OwnConnections::default().gossip_values(&counters, &BTreeMap::new(), Time::ZERO);
+        let parsed = parse_connection_counts(&values.into_iter().collect());
         assert_eq!([parsed[&0], parsed[&4999]], [(0, 7), (1, 7)]);
     }
 
@@ -114,17 +118,20 @@ mod tests {
                 .active = 1000 + id;
         }
         let values: BTreeMap<_, _> = own
-            .values(&counters, &BTreeMap::new(), Time::ZERO)
+            .gossip_values(&counters, &BTreeMap::new(), Time::ZERO)
             .into_iter()
             .collect();
         assert!(values.values().all(|value| value.len() <= MAX_VALUE_LENGTH));
         assert_eq!(
-            (parse(&values).len(), parse(&values)[&u64::MAX]),
+            (
+                parse_connection_counts(&values).len(),
+                parse_connection_counts(&values)[&u64::MAX]
+            ),
             (300, (1000, 0))
         );
         let mut count = |now| {
-            parse(
-                &own.values(&Counters::default(), &BTreeMap::new(), now)
+            parse_connection_counts(
+                &own.gossip_values(&Counters::default(), &BTreeMap::new(), now)
                     .into_iter()
                     .collect(),
             )

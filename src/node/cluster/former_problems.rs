@@ -28,7 +28,7 @@ pub(super) enum FormerProblem {
 impl FormerProblem {
     /// Converts a problem to the form in which version 0.6.0 sends it by gossip. `None` if the
     /// problem has the same kind in that version, and needs no conversion.
-    pub(super) fn of(problem: &Problem) -> Option<Self> {
+    pub(super) fn from_current_problem(problem: &Problem) -> Option<Self> {
         match problem {
             Problem::ServiceWithoutBackend {
                 service,

@@ -92,14 +92,14 @@ pub(crate) struct Clocks<'a> {
 }
 
 /// The current time of this node's wall clock, in milliseconds since the epoch.
-pub(crate) fn wall_clock() -> u64 {
+pub(crate) fn wall_clock_unix_ms() -> u64 {
     u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default()
 }
 
 /// How many milliseconds a member's wall clock is ahead of this node's, judged by its latest
 /// advertisement. `wall_clock` is this node's time in milliseconds since the epoch, read at the
 /// monotonic time `now`.
-pub(crate) fn milliseconds_ahead(member: &Member, wall_clock: u64, now: Time) -> i64 {
+pub(crate) fn member_clock_offset_ms(member: &Member, wall_clock: u64, now: Time) -> i64 {
     let age = now.since(member.advertised_at()).as_millis() as u64;
     let difference =
         i128::from(member.advertisement().wall_clock) - i128::from(wall_clock.saturating_sub(age));
@@ -108,7 +108,7 @@ pub(crate) fn milliseconds_ahead(member: &Member, wall_clock: u64, now: Time) ->
 
 /// The gossip keys and values that this node derives from the state of the core and from the
 /// configuration.
-pub(crate) fn node_values(
+pub(crate) fn own_gossip_values(
     core: &Core,
     node: &Node,
     admin: Option<SocketAddr>,
@@ -125,9 +125,12 @@ pub(crate) fn node_values(
     ]);
     let admin = admin.map(|address| address.to_string());
     values.insert(ADMIN_ADDRESS.to_owned(), admin.unwrap_or_default());
-    values.insert(ORPHANED.to_owned(), write(&core.orphaned_overrides()));
-    let absent: Vec<_> = core.roster().absent().collect();
-    values.extend(write_slots(
+    values.insert(
+        ORPHANED.to_owned(),
+        to_ascii_json(&core.orphaned_overrides()),
+    );
+    let absent: Vec<_> = core.roster().absent_node_records().collect();
+    values.extend(encode_numbered_values(
         ABSENT,
         RECORD_SLOTS,
         absent.chunks(RECORDS_PER_SLOT),
@@ -141,12 +144,12 @@ pub(crate) fn node_values(
             CHECKS.to_owned(),
             results
                 .clone()
-                .map(|result| letter(result.verdict))
+                .map(|result| verdict_to_letter(result.verdict))
                 .collect(),
         );
         values.insert(
             NUMBERS.to_owned(),
-            write(&results.map(|result| result.number).collect::<Vec<_>>()),
+            to_ascii_json(&results.map(|result| result.number).collect::<Vec<_>>()),
         );
     }
     let mut services = Vec::from_iter(core.services());
@@ -155,7 +158,7 @@ pub(crate) fn node_values(
     values.insert(
         HEALTH.to_owned(),
         backends
-            .map(|backend| letter(backend.views().get(me)))
+            .map(|backend| verdict_to_letter(backend.member_verdicts().get(me)))
             .collect(),
     );
     values
@@ -173,14 +176,14 @@ impl OverrideSlots {
     /// Assigns a gossip key to each new override, and returns these keys with their values. The
     /// table of overrides never shrinks, so a key that becomes free always gets a new value and
     /// needn't be cleared.
-    pub(crate) fn update(&mut self, overrides: &Overrides) -> Vec<(String, String)> {
+    pub(crate) fn assign_gossip_keys(&mut self, overrides: &Overrides) -> Vec<(String, String)> {
         let before = std::mem::take(&mut self.0);
         let mut added = Vec::new();
         for (target, entry) in overrides.iter() {
             let id = (entry.stamp, target.clone(), entry.value.kind());
             match before.get(&id) {
                 Some(slot) => _ = self.0.insert(id, *slot),
-                None => added.push((id, write(&(target, entry)))),
+                None => added.push((id, to_ascii_json(&(target, entry)))),
             }
         }
         let used: BTreeSet<usize> = self.0.values().copied().collect();
@@ -196,47 +199,50 @@ impl OverrideSlots {
 
 /// The gossip key and value for the time of the cluster's start, in milliseconds since the epoch.
 pub(crate) fn cluster_start_value(started: u64) -> (String, String) {
-    (CLUSTER_START.into(), write(&started))
+    (CLUSTER_START.into(), to_ascii_json(&started))
 }
 
 /// The time of the cluster's start that another node has published with [`cluster_start_value`].
-pub(crate) fn cluster_start(values: &BTreeMap<String, String>) -> Option<u64> {
-    read(values, CLUSTER_START)
+pub(crate) fn parse_cluster_start(values: &BTreeMap<String, String>) -> Option<u64> {
+    parse_json_value(values, CLUSTER_START)
 }
 
 /// The gossip key and value for this node's `fingerprint`, a hash that identifies the set of events
 /// that it has stored.
-pub(crate) fn events_value(fingerprint: u64) -> (String, String) {
-    (EVENTS.into(), write(&fingerprint))
+pub(crate) fn events_fingerprint_value(fingerprint: u64) -> (String, String) {
+    (EVENTS.into(), to_ascii_json(&fingerprint))
 }
 
 /// The hash of its stored events that another node has published with [`events_fingerprint_value`].
 /// `None` if that node doesn't exchange events.
-pub(crate) fn events_fingerprint(values: &BTreeMap<String, String>) -> Option<u64> {
-    read(values, EVENTS)
+pub(crate) fn parse_events_fingerprint(values: &BTreeMap<String, String>) -> Option<u64> {
+    parse_json_value(values, EVENTS)
 }
 
 /// Encodes a value as JSON for gossip. Gossip accepts only printable ASCII, so other characters are
 /// replaced with `?`.
-fn write(value: &impl Serialize) -> String {
+fn to_ascii_json(value: &impl Serialize) -> String {
     let json = serde_json::to_string(value).unwrap_or_default();
     json.replace(|c: char| !(c == ' ' || c.is_ascii_graphic()), "?")
 }
 
-fn read<T: DeserializeOwned>(values: &BTreeMap<String, String>, key: &str) -> Option<T> {
+fn parse_json_value<T: DeserializeOwned>(
+    values: &BTreeMap<String, String>,
+    key: &str,
+) -> Option<T> {
     serde_json::from_str(values.get(key)?).ok()
 }
 
 /// Returns `slots` gossip keys, `prefix` followed by a number, each with one of the `entries` as
 /// JSON. Surplus entries are left out, and surplus keys get an empty value.
-pub(super) fn write_slots(
+pub(super) fn encode_numbered_values(
     prefix: &str,
     slots: usize,
     entries: impl IntoIterator<Item = impl Serialize>,
 ) -> impl Iterator<Item = (String, String)> {
     let values = entries
         .into_iter()
-        .map(|entry| write(&entry))
+        .map(|entry| to_ascii_json(&entry))
         .chain(std::iter::repeat(String::new()));
     (0..slots)
         .map(move |slot| format!("{prefix}{slot}"))
@@ -245,7 +251,7 @@ pub(super) fn write_slots(
 
 /// Parses the JSON of each gossip value whose key begins with `prefix`. Empty and invalid values
 /// are skipped.
-pub(super) fn read_slots<T: DeserializeOwned>(
+pub(super) fn parse_numbered_values<T: DeserializeOwned>(
     values: &BTreeMap<String, String>,
     prefix: &str,
 ) -> impl Iterator<Item = T> {
@@ -257,63 +263,67 @@ pub(super) fn read_slots<T: DeserializeOwned>(
 
 /// The gossip keys and values for this node's problems. A problem that is too long for one value is
 /// left out.
-pub(crate) fn problem_values(problems: &[Problem]) -> impl Iterator<Item = (String, String)> {
+pub(crate) fn problem_gossip_values(
+    problems: &[Problem],
+) -> impl Iterator<Item = (String, String)> {
     let shared = problems
         .iter()
         .filter(|problem| problem.kind().is_shared())
         .cloned();
     let shortened = shared.map(|problem| match problem {
         Problem::ReloadRefused { error } => Problem::ReloadRefused {
-            error: shorten(&error),
+            error: truncate_error(&error),
         },
         other => other,
     });
-    let sent = shortened.map(|problem| match FormerProblem::of(&problem) {
-        Some(former) => serde_json::json!(former),
-        None => serde_json::json!(problem),
-    });
-    write_slots(
+    let sent = shortened.map(
+        |problem| match FormerProblem::from_current_problem(&problem) {
+            Some(former) => serde_json::json!(former),
+            None => serde_json::json!(problem),
+        },
+    );
+    encode_numbered_values(
         PROBLEM,
         MAX_PROBLEMS,
-        sent.filter(|problem| write(problem).len() <= MAX_TEXT_LENGTH),
+        sent.filter(|problem| to_ascii_json(problem).len() <= MAX_TEXT_LENGTH),
     )
 }
 
-fn shorten(error: &str) -> String {
+fn truncate_error(error: &str) -> String {
     error.chars().take(MAX_ERROR_LENGTH).collect()
 }
 
 /// Parses the problems that a member has published by gossip. If this version can't parse one, only
 /// its kind is returned.
-pub(crate) fn problems(values: &BTreeMap<String, String>) -> Vec<Problem> {
+pub(crate) fn parse_problems(values: &BTreeMap<String, String>) -> Vec<Problem> {
     let in_slot = |slot| {
         let key = format!("{PROBLEM}{slot}");
         let kind = || {
-            read::<BTreeMap<String, serde_json::Value>>(values, &key)?
+            parse_json_value::<BTreeMap<String, serde_json::Value>>(values, &key)?
                 .into_keys()
                 .next()
         };
-        read(values, &key)
-            .or_else(|| read::<FormerProblem>(values, &key).map(Problem::from))
+        parse_json_value(values, &key)
+            .or_else(|| parse_json_value::<FormerProblem>(values, &key).map(Problem::from))
             .or_else(|| kind().map(Problem::Other))
     };
     (0..MAX_PROBLEMS).filter_map(in_slot).collect()
 }
 
-pub(crate) fn reload_request(request: Option<StepRequest>) -> (String, String) {
+pub(crate) fn reload_request_value(request: Option<StepRequest>) -> (String, String) {
     (
         RELOAD.to_owned(),
-        request.as_ref().map(write).unwrap_or_default(),
+        request.as_ref().map(to_ascii_json).unwrap_or_default(),
     )
 }
 
 /// The gossip value with the nodes that the next reload request leaves out (`--without`). It
 /// arrives before that request, because gossip delivers a node's values in order.
-pub(crate) fn left_out_nodes(names: &[String]) -> (String, String) {
+pub(crate) fn left_out_nodes_value(names: &[String]) -> (String, String) {
     let value = if names.is_empty() {
         String::new()
     } else {
-        write(&names)
+        to_ascii_json(&names)
     };
     (LEFT_OUT.to_owned(), value)
 }
@@ -323,9 +333,9 @@ pub(crate) fn parse_reload_request(
     values: &BTreeMap<String, String>,
     node: &str,
 ) -> Option<StepRequest> {
-    let left_out: Vec<String> = read(values, LEFT_OUT).unwrap_or_default();
+    let left_out: Vec<String> = parse_json_value(values, LEFT_OUT).unwrap_or_default();
     if left_out.iter().all(|name| name != node) {
-        read(values, RELOAD)
+        parse_json_value(values, RELOAD)
     } else {
         None
     }
@@ -333,41 +343,42 @@ pub(crate) fn parse_reload_request(
 
 /// The gossip keys and values of this node's answers to reload requests, by the name of the node that
 /// has asked. A long error is truncated.
-pub(crate) fn reload_answers(mut answers: BTreeMap<String, Answer>) -> Vec<(String, String)> {
+pub(crate) fn reload_answer_values(mut answers: BTreeMap<String, Answer>) -> Vec<(String, String)> {
     for answer in answers.values_mut() {
         if let Err(error) = &mut answer.outcome {
-            *error = shorten(error);
+            *error = truncate_error(error);
         }
-        let mut length = answer.forecast.outlooks.len() + write(&answer.forecast.cutoff).len();
+        let mut length =
+            answer.forecast.outlooks.len() + to_ascii_json(&answer.forecast.cutoff).len();
         answer.forecast.findings.retain(|finding| {
-            length += write(finding).len();
+            length += to_ascii_json(finding).len();
             length <= MAX_FORECAST_LENGTH
         });
     }
-    write_slots(RELOAD_ANSWER, MAX_NODES, answers).collect()
+    encode_numbered_values(RELOAD_ANSWER, MAX_NODES, answers).collect()
 }
 
 pub(crate) fn parse_reload_answer(values: &BTreeMap<String, String>, node: &str) -> Option<Answer> {
-    let mut answers = read_slots::<(String, Answer)>(values, RELOAD_ANSWER);
+    let mut answers = parse_numbered_values::<(String, Answer)>(values, RELOAD_ANSWER);
     answers
         .find(|(name, _)| name == node)
         .map(|(_, answer)| answer)
 }
 
 /// Whether a member's gossip `values` show that it runs the configuration with this `digest`.
-pub(crate) fn has_digest(values: &BTreeMap<String, String>, digest: &str) -> bool {
+pub(crate) fn has_config_digest(values: &BTreeMap<String, String>, digest: &str) -> bool {
     values.get(DIGEST).is_some_and(|theirs| theirs == digest)
 }
 
 /// Parses a member's health check results for all backends from its gossip values. The services are
 /// in the order of their ids. `None` if the value is missing or invalid, or if the member's
 /// configuration doesn't have this `digest`.
-pub(crate) fn health_views(
+pub(crate) fn parse_health_views(
     values: &BTreeMap<String, String>,
     config: &Config,
     digest: &str,
 ) -> Option<Vec<Verdict>> {
-    verdicts(
+    parse_verdict_letters(
         values,
         HEALTH,
         config
@@ -381,13 +392,13 @@ pub(crate) fn health_views(
 
 /// Parses a member's result of each `[[check]]` from its gossip values. `None` if these are missing
 /// or invalid, or if the member's configuration doesn't have this `digest`.
-pub(crate) fn check_results(
+pub(crate) fn parse_check_results(
     values: &BTreeMap<String, String>,
     config: &Config,
     digest: &str,
 ) -> Option<BTreeMap<CheckId, CheckResult>> {
-    let verdicts = verdicts(values, CHECKS, config.checks.len(), digest)?;
-    let numbers: Vec<Option<i16>> = read(values, NUMBERS)?;
+    let verdicts = parse_verdict_letters(values, CHECKS, config.checks.len(), digest)?;
+    let numbers: Vec<Option<i16>> = parse_json_value(values, NUMBERS)?;
     let results = verdicts
         .into_iter()
         .zip(numbers)
@@ -402,29 +413,29 @@ pub(crate) fn check_results(
     )
 }
 
-fn verdicts(
+fn parse_verdict_letters(
     values: &BTreeMap<String, String>,
     key: &str,
     count: usize,
     digest: &str,
 ) -> Option<Vec<Verdict>> {
-    let values = has_digest(values, digest).then_some(values)?;
+    let values = has_config_digest(values, digest).then_some(values)?;
     let verdicts: Vec<Verdict> = values
         .get(key)?
         .chars()
-        .map(verdict)
+        .map(letter_to_verdict)
         .collect::<Option<_>>()?;
     (verdicts.len() == count).then_some(verdicts)
 }
 
 /// Parses the valid operator overrides in a member's gossip values, whichever node they were set
 /// on. Their expiry times are converted to this node's monotonic clock.
-pub(crate) fn overrides(
+pub(crate) fn parse_overrides(
     values: &BTreeMap<String, String>,
     clocks: Clocks<'_>,
 ) -> impl Iterator<Item = (OverrideTarget, Override)> {
-    let valid =
-        read_slots(values, OVERRIDE).filter(|(target, entry)| is_valid_override(target, entry));
+    let valid = parse_numbered_values(values, OVERRIDE)
+        .filter(|(target, entry)| is_valid_override(target, entry));
     valid.map(move |(target, mut entry): (OverrideTarget, Override)| {
         // The expiry is a time on the wall clock of the node where the operator set the override,
         // so correct it by that node's clock offset.
@@ -463,17 +474,17 @@ pub fn fuzz_gossip_values(text: &str, config: &Config) {
         ahead: &BTreeMap::new(),
     };
     let _ = (
-        overrides(&values, clocks).count(),
-        health_views(&values, config, ""),
+        parse_overrides(&values, clocks).count(),
+        parse_health_views(&values, config, ""),
     );
     let _ = (
-        member_gossip(&values),
-        problems(&values),
-        check_results(&values, config, ""),
+        parse_member_gossip(&values),
+        parse_problems(&values),
+        parse_check_results(&values, config, ""),
     );
 }
 
-fn letter(verdict: Verdict) -> char {
+fn verdict_to_letter(verdict: Verdict) -> char {
     match verdict {
         Verdict::Unknown => '?',
         Verdict::Up => 'U',
@@ -481,37 +492,37 @@ fn letter(verdict: Verdict) -> char {
     }
 }
 
-fn verdict(letter: char) -> Option<Verdict> {
+fn letter_to_verdict(letter: char) -> Option<Verdict> {
     Verdict::VARIANTS
         .iter()
         .copied()
-        .find(|verdict| self::letter(*verdict) == letter)
+        .find(|verdict| self::verdict_to_letter(*verdict) == letter)
 }
 
 /// Parses those gossip values of a member that the core needs: the address of its admin server, its
 /// records of absent nodes, and the overrides whose target its configuration lacks.
-pub(crate) fn member_gossip(values: &BTreeMap<String, String>) -> MemberGossip {
+pub(crate) fn parse_member_gossip(values: &BTreeMap<String, String>) -> MemberGossip {
     let admin = values
         .get(ADMIN_ADDRESS)
         .and_then(|text| text.parse::<SocketAddr>().ok());
-    let records = read_slots::<Vec<NodeRecord>>(values, ABSENT).flatten();
+    let records = parse_numbered_values::<Vec<NodeRecord>>(values, ABSENT).flatten();
     let valid = records.filter(|record| is_name(&record.name));
     MemberGossip {
         admin: admin.filter(|address| address.port() != 0),
         absent_nodes: valid
             .map(|record| (member_id(&record.name), record))
             .collect(),
-        orphaned_overrides: read(values, ORPHANED).unwrap_or_default(),
+        orphaned_overrides: parse_json_value(values, ORPHANED).unwrap_or_default(),
     }
 }
 
-pub(crate) fn secret_value(ids: &[u32]) -> (String, String) {
-    (SECRETS.into(), write(&ids))
+pub(crate) fn secret_ids_value(ids: &[u32]) -> (String, String) {
+    (SECRETS.into(), to_ascii_json(&ids))
 }
 
 /// The ids of the cluster secrets that a member accepts, from its gossip values.
-pub(crate) fn secret_ids(values: &BTreeMap<String, String>) -> Vec<u32> {
-    read(values, SECRETS).unwrap_or_default()
+pub(crate) fn parse_secret_ids(values: &BTreeMap<String, String>) -> Vec<u32> {
+    parse_json_value(values, SECRETS).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -529,11 +540,11 @@ mod tests {
     };
 
     fn override_value(target: &OverrideTarget, entry: &Override) -> String {
-        write(&(target, entry))
+        to_ascii_json(&(target, entry))
     }
 
     fn parse_override(value: &str, clocks: Clocks<'_>) -> Option<(OverrideTarget, Override)> {
-        overrides(&[(format!("{OVERRIDE}0"), value.to_owned())].into(), clocks).next()
+        parse_overrides(&[(format!("{OVERRIDE}0"), value.to_owned())].into(), clocks).next()
     }
 
     fn entry(setting: OverrideValue, expires: Option<u64>) -> Override {
@@ -630,12 +641,15 @@ mod tests {
             let node = format!("n{}", number * 37 % 130);
             let mut ready = entry(OverrideValue::State(AdminState::Ready), None);
             ready.stamp.milliseconds += number;
-            assert_eq!(table.apply(OverrideTarget::Node { node }, ready), Ok(true));
-            let changed = slots.update(&table);
+            assert_eq!(
+                table.insert_if_newer(OverrideTarget::Node { node }, ready),
+                Ok(true)
+            );
+            let changed = slots.assign_gossip_keys(&table);
             assert_eq!(changed.len(), 1);
             published.extend(changed);
         }
-        let received: BTreeMap<_, _> = overrides(&published, CLOCKS).collect();
+        let received: BTreeMap<_, _> = parse_overrides(&published, CLOCKS).collect();
         assert!(received.iter().eq(table.iter()));
     }
 
@@ -681,8 +695,8 @@ mod tests {
             forecast: crate::cluster::reload_messages::Forecast::default(),
         };
         let values = BTreeMap::from([
-            reload_request(Some(request)),
-            reload_answers([("ha1".to_owned(), answer)].into()).remove(0),
+            reload_request_value(Some(request)),
+            reload_answer_values([("ha1".to_owned(), answer)].into()).remove(0),
         ]);
         assert!(
             values
@@ -696,7 +710,7 @@ mod tests {
         );
         assert_eq!(parse_reload_answer(&values, "ha2"), None);
         assert_eq!(
-            parse_reload_request(&[reload_request(None)].into(), "ha1"),
+            parse_reload_request(&[reload_request_value(None)].into(), "ha1"),
             None
         );
     }
@@ -712,14 +726,14 @@ mod tests {
         };
         let seen_by_all = Problem::NodeStarting {};
         let values: BTreeMap<String, String> =
-            problem_values(&[fails.clone(), seen_by_all, long]).collect();
+            problem_gossip_values(&[fails.clone(), seen_by_all, long]).collect();
         assert_eq!(values.len(), MAX_PROBLEMS);
         assert!(
             values
                 .values()
                 .all(|value| value.len() <= MAX_TEXT_LENGTH && value.is_ascii())
         );
-        let read = problems(&values);
+        let read = parse_problems(&values);
         assert_eq!((read.len(), &read[0]), (2, &fails));
         let message = read[1].describe("ha1").message;
         assert!(message.contains("\"?\n\"?"), "{message}");
@@ -745,10 +759,10 @@ mod tests {
             ),
         ] {
             let value = (format!("{PROBLEM}0"), json.to_owned());
-            let read = problems(&[value.clone()].into());
+            let read = parse_problems(&[value.clone()].into());
             let text = read[0].describe("ha1");
             assert_eq!((text.kind.as_str(), &*text.message), (kind, message));
-            assert_eq!(problem_values(&read).next(), Some(value));
+            assert_eq!(problem_gossip_values(&read).next(), Some(value));
         }
     }
 
@@ -759,7 +773,7 @@ mod tests {
             r#"{"moon_is_full":{"phase":1}}"#.to_owned(),
         )];
         assert_eq!(
-            problems(&values.into()),
+            parse_problems(&values.into()),
             [Problem::Other("moon_is_full".into())]
         );
     }
@@ -774,9 +788,9 @@ mod tests {
         #[test]
         fn parsing_never_panics(value in "[ -~]{0,80}", values in prop::collection::btree_map("[a-z/0-9]{0,20}", "[ -~]{0,20}", 0..4)) {
             let _ = parse_override(&value, CLOCKS);
-            let _ = overrides(&values, CLOCKS).count();
-            let _ = health_views(&values, &EXAMPLE, "");
-            let _ = problems(&values);
+            let _ = parse_overrides(&values, CLOCKS).count();
+            let _ = parse_health_views(&values, &EXAMPLE, "");
+            let _ = parse_problems(&values);
         }
     }
 }

@@ -71,7 +71,7 @@ pub(crate) struct Finding {
 }
 
 impl Forecast {
-    pub(crate) fn outlook(&self, subject: usize) -> Option<Outlook> {
+    pub(crate) fn outlook_at(&self, subject: usize) -> Option<Outlook> {
         Outlook::from_repr(*self.outlooks.as_bytes().get(subject)?)
     }
 }

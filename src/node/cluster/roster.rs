@@ -12,7 +12,7 @@ use chinthe_report::status::Peer;
 use chinthe_wire::member_id;
 
 /// The name and address with which the status shows an entry of `[cluster.nodes]` or `seeds`.
-pub(crate) fn peer(named: &Named) -> Peer {
+pub(crate) fn peer_from_config_entry(named: &Named) -> Peer {
     match &named.node {
         NamedNode::SeedAddress(address) => unnamed_peer(*address),
         NamedNode::Listed { name, .. } | NamedNode::SeedName(name) => Peer {
@@ -24,10 +24,10 @@ pub(crate) fn peer(named: &Named) -> Peer {
 
 /// The node at an address, as the status shows it: with its name from the configuration file, or
 /// else with the address as its name.
-pub(crate) fn peer_at(roster: &Roster, address: IpAddr) -> Peer {
-    let mut entries = roster.entries().iter();
+pub(crate) fn peer_at_address(roster: &Roster, address: IpAddr) -> Peer {
+    let mut entries = roster.configured_nodes().iter();
     let named = entries.find(|named| named.addresses.contains(&address));
-    named.map_or_else(|| unnamed_peer(address), peer)
+    named.map_or_else(|| unnamed_peer(address), peer_from_config_entry)
 }
 
 fn unnamed_peer(address: IpAddr) -> Peer {
@@ -40,20 +40,20 @@ fn unnamed_peer(address: IpAddr) -> Peer {
 /// The other nodes that belong to the cluster and have to get a cluster-wide change of the
 /// configuration, by name. Includes configured nodes that have never been seen.
 pub(crate) fn expected_nodes(roster: &Roster) -> BTreeMap<String, ExpectedNode> {
-    let heard = roster.expected().map(|record| {
+    let heard = roster.nodes_expected_to_run().map(|record| {
         let node = ExpectedNode {
             host: record.address.to_string(),
             is_absent: record.absence.is_some(),
             has_stopped: record.has_stopped(),
             entries: roster
-                .entries_of(record)
+                .config_entries_matching(record)
                 .map(|named| named.node.clone())
                 .collect(),
         };
         (record.name.clone(), node)
     });
-    let missing = roster.missing().map(|named| {
-        let Peer { name, address } = peer(named);
+    let missing = roster.unseen_configured_nodes().map(|named| {
+        let Peer { name, address } = peer_from_config_entry(named);
         let node = ExpectedNode {
             host: address.unwrap_or_else(|| name.clone()),
             is_absent: true,
@@ -68,7 +68,9 @@ pub(crate) fn expected_nodes(roster: &Roster) -> BTreeMap<String, ExpectedNode> 
 /// The address of each node's admin server, by the node's name. A dead node stays listed, so that
 /// Prometheus reports it as down.
 pub(crate) fn scrape_targets(roster: &Roster, node: &Node) -> BTreeMap<String, String> {
-    let others = roster.expected().filter(|record| !record.has_stopped());
+    let others = roster
+        .nodes_expected_to_run()
+        .filter(|record| !record.has_stopped());
     let others = others.map(|record| (&record.name, record.admin));
     let all = others.chain([(&node.identity.name, own_admin_address(node))]);
     all.filter_map(|(name, admin)| Some((name.clone(), admin?.to_string())))
@@ -98,7 +100,11 @@ fn reachable_address(listen: SocketAddr, node: IpAddr) -> Option<SocketAddr> {
 /// Checks that `chinthe forget` may remove the node `name` from the cluster. Fails if the node
 /// still runs, is named in the configuration file, or is unknown. Repeating the command is no
 /// error.
-pub(crate) fn check_forget(roster: &Roster, node: &Node, name: &str) -> Result<(), Failure> {
+pub(crate) fn validate_forget_request(
+    roster: &Roster,
+    node: &Node,
+    name: &str,
+) -> Result<(), Failure> {
     let record = roster.get(member_id(name));
     if name == node.identity.name || record.is_some_and(|record| record.absence.is_none()) {
         return Err(Failure::new(
@@ -106,14 +112,19 @@ pub(crate) fn check_forget(roster: &Roster, node: &Node, name: &str) -> Result<(
             "stop chinthe there: `systemctl disable --now chinthe`",
         ));
     }
-    let is_missing = roster.missing().any(|named| peer(named).name == name);
+    let is_missing = roster
+        .unseen_configured_nodes()
+        .any(|named| peer_from_config_entry(named).name == name);
     if is_missing || record.is_some_and(|record| record.is_named) {
         return Err(Failure::new(
             format!("the configuration file names `{name}` or its address"),
             "remove the node from `[cluster.nodes]` and `seeds` with `chinthe edit`",
         ));
     }
-    if roster.absent().any(|record| record.name == name) {
+    if roster
+        .absent_node_records()
+        .any(|record| record.name == name)
+    {
         return Ok(());
     }
     let hint = match did_you_mean(name, roster.names()) {

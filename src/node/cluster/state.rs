@@ -63,7 +63,7 @@ impl ClusterState {
     /// cluster's start.
     pub(crate) fn new() -> Self {
         Self {
-            started: gossip_keys::wall_clock(),
+            started: gossip_keys::wall_clock_unix_ms(),
             ..Self::default()
         }
     }
@@ -77,14 +77,14 @@ impl ClusterState {
     /// Clears the stored health check results of the other members, so that the next evaluation
     /// passes all of them to the core again. Call this after a reload, in which the core drops
     /// them.
-    pub(crate) fn reload(&mut self) {
+    pub(crate) fn invalidate_health_views(&mut self) {
         self.health_views.clear();
     }
 
     /// Derives the inputs for the core and the reload requests from the members' stored gossip
     /// values. Call this when these values, the configuration or the list of nodes have changed.
     /// `is_present` returns whether a member is running.
-    pub(crate) fn evaluate(
+    pub(crate) fn evaluate_gossip(
         &mut self,
         node: &Node,
         is_present: impl Fn(MemberId) -> bool,
@@ -100,26 +100,26 @@ impl ClusterState {
             // A member that has left may have published overrides that no other node had received
             // before.
             let new_values = changed_values(entry, before.members.get(name));
-            let overrides = gossip_keys::overrides(&new_values, clocks);
+            let overrides = gossip_keys::parse_overrides(&new_values, clocks);
             changes
                 .inputs
                 .extend(overrides.map(|(target, entry)| Input::Override { target, entry }));
-            if let Some(started) = gossip_keys::cluster_start(&entry.values) {
+            if let Some(started) = gossip_keys::parse_cluster_start(&entry.values) {
                 self.started = self.started.min(started);
             }
             if entry.has_left() {
                 continue;
             }
-            let results = gossip_keys::check_results(&entry.values, config, digest);
+            let results = gossip_keys::parse_check_results(&entry.values, config, digest);
             others
                 .check_results
                 .extend(results.map(|results| (member, results)));
             others
                 .problems
-                .insert(name.clone(), gossip_keys::problems(&entry.values));
+                .insert(name.clone(), gossip_keys::parse_problems(&entry.values));
             others
                 .secret_ids
-                .insert(name.clone(), gossip_keys::secret_ids(&entry.values));
+                .insert(name.clone(), gossip_keys::parse_secret_ids(&entry.values));
             let request = gossip_keys::parse_reload_request(&entry.values, &node.identity.name);
             changes
                 .reload_requests
@@ -133,7 +133,7 @@ impl ClusterState {
             if is_present(member) && entry.values.contains_key(STATE) {
                 changes.inputs.push(Input::Gossip {
                     member,
-                    values: gossip_keys::member_gossip(&entry.values),
+                    values: gossip_keys::parse_member_gossip(&entry.values),
                     wall_clock: clocks.wall,
                 });
             }
@@ -147,7 +147,7 @@ impl ClusterState {
     fn update_health_views(&mut self, member: MemberId, entry: &Entry, node: &Node) -> Vec<Input> {
         let before = self.health_views.get(&member);
         let views = match (
-            gossip_keys::health_views(&entry.values, &node.config, &node.digest),
+            gossip_keys::parse_health_views(&entry.values, &node.config, &node.digest),
             before,
         ) {
             (Some(views), _) => views,
@@ -182,7 +182,7 @@ impl ClusterState {
 
     /// Returns true once: when the gossip values of all live members have arrived for the first
     /// time. A starting node then knows the operator's overrides.
-    pub(crate) fn becomes_synced(&mut self, core: &Core, now: Time) -> bool {
+    pub(crate) fn detect_first_gossip_sync(&mut self, core: &Core, now: Time) -> bool {
         if self.is_synced {
             return false;
         }
@@ -199,7 +199,7 @@ impl ClusterState {
 
     /// Collects what this node needs to coordinate a reload of the whole cluster: the other nodes,
     /// each with its answer to this node's request.
-    pub(crate) fn reload_view(&self, core: &Core, node: &Node) -> View {
+    pub(crate) fn cluster_reload_view(&self, core: &Core, node: &Node) -> View {
         let roster = core.roster();
         let members = roster::expected_nodes(roster)
             .into_iter()
@@ -225,7 +225,7 @@ impl ClusterState {
     }
 
     /// The connection counts of each other member that is alive or suspect, by its name.
-    pub(crate) fn connections<'a>(
+    pub(crate) fn member_connection_counts<'a>(
         &self,
         core: &'a Core,
         now: Time,
@@ -235,18 +235,21 @@ impl ClusterState {
             .alive_or_suspect(now)
             .filter_map(|(_, member)| {
                 let entry = self.directory.members.get(member.name())?;
-                Some((member.name(), connections::parse(&entry.values)))
+                Some((
+                    member.name(),
+                    connections::parse_connection_counts(&entry.values),
+                ))
             });
         published.collect()
     }
 
     /// The problems that the running members have published by gossip, each with the member's name.
-    pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<(&str, &Problem)> {
+    pub(crate) fn member_problems(&self, core: &Core, now: Time) -> Vec<(&str, &Problem)> {
         let present = self
             .others
             .problems
             .iter()
-            .filter(|(name, _)| core.is_present(member_id(name), now));
+            .filter(|(name, _)| core.is_node_running(member_id(name), now));
         present
             .flat_map(|(name, problems)| problems.iter().map(move |problem| (&**name, problem)))
             .collect()
@@ -306,7 +309,7 @@ mod tests {
         for (second, expected) in [(stored[1], 2), (stored[1], 0), (stored[2], 1)] {
             state.set_directory(directory(&[("adm/0", stored[0]), ("adm/1", second)]));
             assert_eq!(
-                state.evaluate(&node, |_| false, CLOCKS).inputs.len(),
+                state.evaluate_gossip(&node, |_| false, CLOCKS).inputs.len(),
                 expected
             );
         }
@@ -321,7 +324,7 @@ mod tests {
             identity,
             digest: DIGEST.into(),
         };
-        let values = gossip_keys::node_values(&core, &node, None);
+        let values = gossip_keys::own_gossip_values(&core, &node, None);
         let (key, letters) = values
             .into_iter()
             .find(|(key, _)| key == "h")
@@ -343,7 +346,7 @@ mod tests {
                 digest: digest.into(),
                 ..node.clone()
             };
-            let mut inputs = state.evaluate(&node, |_| true, CLOCKS).inputs;
+            let mut inputs = state.evaluate_gossip(&node, |_| true, CLOCKS).inputs;
             inputs.retain(|input| matches!(input, Input::HealthViews { .. }));
             inputs
         };
@@ -352,7 +355,7 @@ mod tests {
         assert_eq!(update(DIGEST), [], "nothing has changed");
         assert_eq!(update("another"), [view(Verdict::Unknown)]);
         assert_eq!(update(DIGEST), [view(Verdict::Up)]);
-        state.reload();
+        state.invalidate_health_views();
         assert_eq!(
             evaluate(&mut state, DIGEST),
             [view(Verdict::Up)],

@@ -50,7 +50,7 @@ impl Health {
         // `replace` has started the checks of all new and changed backends, so pause those of
         // backends in maintenance again.
         for backend in core.services().iter().flat_map(Service::backends) {
-            if backend.admin() == AdminState::Maint {
+            if backend.admin_state() == AdminState::Maint {
                 self.checks.pause(backend.id(), true);
             }
         }
@@ -77,31 +77,31 @@ impl Health {
     }
 
     /// Starts the `notify` commands for a VIP's state transition. Does not wait for them.
-    pub(super) fn notify(&mut self, transition: &Transition, node: &Node) {
+    pub(super) fn start_notify_commands(&mut self, transition: &Transition, node: &Node) {
         self.notify_failures.remove(&transition.vip);
         if node
             .vip(transition.vip)
             .is_some_and(|vip| !vip.notify.is_empty())
         {
             self.notify.record_transition(transition);
-            self.run_commands(transition.clone(), Commands::ALL, node);
+            self.run_notify_commands(transition.clone(), Commands::ALL, node);
         }
     }
 
     /// Runs `notify` commands again when a repetition is due. After a failure only the failed
     /// commands run.
-    pub(super) fn repeat_notify(&mut self, core: &Core, node: &Node) {
+    pub(super) fn repeat_due_notify_commands(&mut self, core: &Core, node: &Node) {
         for Repetition {
             transition,
             is_after_failure,
-        } in self.notify.take_due(core, clock::now())
+        } in self.notify.take_due_repetitions(core, clock::now())
         {
             let failure = if is_after_failure {
                 self.notify_failures.get(&transition.vip)
             } else {
                 None
             };
-            self.run_commands(
+            self.run_notify_commands(
                 transition,
                 failure.map_or(Commands::ALL, |failure| failure.commands),
                 node,
@@ -122,13 +122,13 @@ impl Health {
 
     /// Passes to the health checker which addresses of the backend `id` are considered down,
     /// because the check interval depends on that.
-    pub(super) fn follow_verdict(&self, id: BackendId, core: &Core) {
+    pub(super) fn update_down_addresses(&self, id: BackendId, core: &Core) {
         if let Some((_, backend)) = core.backend(id) {
             self.checks.set_down(id, backend.addresses_down());
         }
     }
 
-    fn run_commands(&self, transition: Transition, commands: Commands, node: &Node) {
+    fn run_notify_commands(&self, transition: Transition, commands: Commands, node: &Node) {
         if let Some(vip) = node.vip(transition.vip).cloned() {
             self.checks.notify(StateChange {
                 vip,
@@ -142,7 +142,7 @@ impl Health {
     /// Records the result of the `notify` commands that ran for a VIP's change of state, and logs a
     /// failure. Returns the result as an input for the core, or `None` if a later run of the
     /// commands has made it obsolete.
-    pub(super) fn handle_notified(
+    pub(super) fn handle_notify_result(
         &mut self,
         change: &StateChange,
         failure: Option<NotifyFailure>,
@@ -168,7 +168,7 @@ impl Health {
     }
 }
 
-pub(super) fn read_health_check(
+pub(super) fn health_result_to_input(
     result: &HealthCheckResult,
     core: &Core,
     report: &mut Reporter,
@@ -194,7 +194,7 @@ pub(super) fn read_health_check(
         tracing::debug!(service, backend, %reason, "health check failed");
         // A shortage of resources on this node is no failure of the backend.
         if matches!(reason, CheckFailure::Resources) {
-            report.incidents.record_shortage(clock::now());
+            report.incidents.record_resource_shortage(clock::now());
             return None;
         }
     }
@@ -219,7 +219,11 @@ pub(super) fn read_health_check(
     })
 }
 
-pub(super) fn read_agent(agent: AgentReport, core: &Core, report: &Reporter) -> Option<Input> {
+pub(super) fn agent_report_to_input(
+    agent: AgentReport,
+    core: &Core,
+    report: &Reporter,
+) -> Option<Input> {
     let AgentReport {
         backend: id,
         address,
@@ -243,7 +247,7 @@ pub(super) fn read_agent(agent: AgentReport, core: &Core, report: &Reporter) -> 
     })
 }
 
-pub(super) fn read_lookup(result: LookupResult, core: &Core) -> Option<Input> {
+pub(super) fn dns_result_to_input(result: LookupResult, core: &Core) -> Option<Input> {
     let LookupResult {
         backend: id,
         name,
@@ -286,7 +290,7 @@ pub(super) fn read_lookup(result: LookupResult, core: &Core) -> Option<Input> {
     })
 }
 
-pub(super) fn read_check(
+pub(super) fn check_result_to_input(
     id: CheckId,
     outcome: &Result<(), CommandFailure>,
     began_at: std::time::Instant,
@@ -295,7 +299,7 @@ pub(super) fn read_check(
     report: &mut Reporter,
 ) -> Option<Input> {
     if *outcome == Err(CommandFailure::Resources) {
-        report.incidents.record_shortage(clock::now());
+        report.incidents.record_resource_shortage(clock::now());
         return None;
     }
     let check = config.checks.iter().find(|check| check.id == id)?;
@@ -319,7 +323,7 @@ pub(super) fn read_check(
 
 /// Logs that the `[[check]]` with this `id` has changed from the state `from` to up or down,
 /// according to `outcome`.
-pub(super) fn report_check(
+pub(super) fn log_check_verdict_change(
     id: CheckId,
     from: Verdict,
     outcome: Result<(), CommandFailure>,
@@ -343,7 +347,7 @@ pub(super) fn report_check(
 
 /// Converts the proxy's report about a connection attempt to a backend into an input for the core.
 /// `None` for other reports, and for failures that this node has caused itself.
-pub(super) fn read_connect(report: ProxyReport) -> Option<Input> {
+pub(super) fn connect_report_to_input(report: ProxyReport) -> Option<Input> {
     match report {
         // A missing route or local port is a fault of this node, so the backend is not ejected. If
         // the fault lasts, the health checks fail too.

@@ -53,7 +53,7 @@ use chinthe_privileged::clock;
 use chinthe_privileged::forwarding::ForwarderReport;
 use chinthe_privileged::guard::Order;
 use chinthe_privileged::launcher::Launcher;
-use chinthe_privileged::launcher::channel::poll_for;
+use chinthe_privileged::launcher::channel::poll_with_timeout;
 use chinthe_proxy::Forwarded;
 use chinthe_report::admin::{
     OverrideRefused, OverrideRequest, OverrideResult, ReloadResult, Reloaded, target_text,
@@ -114,27 +114,30 @@ pub(super) struct Stop {
 impl Driver {
     /// Runs the control loop until the node stops or a new daemon replaces this one. In an upgrade,
     /// `inheritance` is set, and this daemon first takes over from the old one.
-    pub(super) fn run(mut self, inheritance: Option<Inheritance>) -> DriverExit {
+    pub(super) fn run_control_loop(mut self, inheritance: Option<Inheritance>) -> DriverExit {
         // Record the inputs without carrying out the core's outputs: during an upgrade, the new
         // daemon must send nothing before it has the old daemon's state.
-        for input in self.services.listening_changes(&self.core, &self.node) {
-            self.record(input, clock::now());
+        for input in self
+            .services
+            .listening_state_changes(&self.core, &self.node)
+        {
+            self.record_input(input, clock::now());
         }
-        if let Some(Err(error)) =
-            inheritance.map(|inheritance| upgrade::take_over(&mut self, inheritance))
+        if let Some(Err(error)) = inheritance
+            .map(|inheritance| upgrade::take_over_from_old_daemon(&mut self, inheritance))
         {
             tracing::info!(%error, "the new daemon ends, and the old one continues");
             return DriverExit::Unused;
         }
         // Start storing events. After an upgrade this has no effect, because
         // `take_over_from_old_daemon` has already passed in the old daemon's events.
-        self.report.events.inherit(String::new());
-        self.services.update_pools(&self.core, &self.node);
+        self.report.events.inherit_events(String::new());
+        self.services.update_backend_pools(&self.core, &self.node);
         self.network.update_recipients(&self.core);
         self.send_recipients_to_guard();
-        self.carry_out_outputs();
+        self.carry_out_core_outputs();
         // Read the guard's reports that arrived during the start, because they don't wake the loop.
-        self.read_guard();
+        self.read_guard_reports();
         self.publish_snapshot();
         self.admin.pause.send_replace(false);
         loop {
@@ -145,40 +148,43 @@ impl Driver {
                 has_left_gossip,
                 clock::now(),
             ) {
-                RoundStep::Paused(late) => self.report_pause(late),
-                RoundStep::ReadGuard => self.read_guard(),
-                RoundStep::ReadPeers => self.read_peers(),
+                RoundStep::Paused(late) => self.handle_process_pause(late),
+                RoundStep::ReadGuard => self.read_guard_reports(),
+                RoundStep::ReadPeers => self.read_peer_messages(),
                 RoundStep::ReadOthers => {
                     self.read_inbox();
                     self.update_services();
-                    self.reread_gossip();
-                    self.check_sync();
-                    self.check_address();
+                    self.reevaluate_gossip_on_roster_change();
+                    self.record_gossip_sync_if_complete();
+                    self.update_own_address();
                 }
-                RoundStep::Output(output) => self.carry_out(output),
+                RoundStep::Output(output) => self.carry_out_output(output),
                 RoundStep::SendOrders => {
-                    self.carry_out_outputs();
-                    let loads = self.services.exchange_shares(&self.core);
-                    self.handle_all(Vec::from_iter(loads));
+                    self.carry_out_core_outputs();
+                    let loads = self.services.distribute_backend_shares(&self.core);
+                    self.handle_inputs(Vec::from_iter(loads));
                     if self
                         .services
-                        .pools_deadline()
+                        .next_pool_update_at()
                         .is_some_and(|at| at <= clock::now())
                     {
-                        self.services.update_pools(&self.core, &self.node);
+                        self.services.update_backend_pools(&self.core, &self.node);
                     }
                 }
-                RoundStep::Guard(action) => self.supervise_guard(action),
+                RoundStep::Guard(action) => self.carry_out_supervisor_action(action),
                 RoundStep::Report => {
-                    self.update_adoption();
-                    self.health.repeat_notify(&self.core, &self.node);
-                    self.look_for_causes();
-                    self.report_if_idle();
+                    self.update_keepalived_adoption();
+                    self.health
+                        .repeat_due_notify_commands(&self.core, &self.node);
+                    self.order_guard_diagnostics();
+                    self.publish_state_if_idle();
                     self.report
                         .systemd
-                        .tick(self.stop.is_some(), self.round.woke_at());
-                    if let Some((new, reason)) = upgrade::continue_attempt(&mut self) {
-                        return DriverExit::Replaced(Box::new(upgrade::retire(self, new, reason)));
+                        .signal_liveness(self.stop.is_some(), self.round.woke_at());
+                    if let Some((new, reason)) = upgrade::continue_upgrade(&mut self) {
+                        return DriverExit::Replaced(Box::new(upgrade::retire_old_daemon(
+                            self, new, reason,
+                        )));
                     }
                 }
                 RoundStep::CloseListeners => self.services.proxy.close_listeners(),
@@ -186,12 +192,12 @@ impl Driver {
                 RoundStep::Exit => break,
                 RoundStep::Sleep(deadline) => {
                     self.guard.send_orders();
-                    self.wait(
+                    self.wait_for_input(
                         self.services
                             .deadline()
                             .map_or(deadline, |at| at.min(deadline)),
                     );
-                    self.stop_with_launcher();
+                    self.block_while_launcher_is_stopped();
                 }
             }
         }
@@ -210,7 +216,7 @@ impl Driver {
         )
     }
 
-    fn wait(&self, deadline: Time) {
+    fn wait_for_input(&self, deadline: Time) {
         let sockets = iter::once(self.inbox.as_fd()).chain(self.network.peers.sockets());
         let sockets = sockets
             .chain(self.guard.socket())
@@ -220,7 +226,7 @@ impl Driver {
             .collect();
         // A signal interrupts the wait. That does no harm: the loop reads everything after each
         // wait.
-        let _ = poll_for(&mut polled, deadline.since(clock::now()));
+        let _ = poll_with_timeout(&mut polled, deadline.since(clock::now()));
         let now = clock::now();
         if now >= deadline {
             self.report
@@ -235,12 +241,12 @@ impl Driver {
     /// Blocks the control loop while the launcher (the main process) is stopped, so that `SIGSTOP`
     /// to that process stops the whole node. The guard process then sees a hung daemon and gives up
     /// the VIPs.
-    fn stop_with_launcher(&mut self) {
+    fn block_while_launcher_is_stopped(&mut self) {
         let now = clock::now();
         if now < self.check_launcher_at {
             return;
         }
-        while self.launcher.is_stopped() {
+        while self.launcher.is_suspended() {
             std::thread::park_timeout(LAUNCHER_CHECK_INTERVAL);
         }
         self.check_launcher_at = now + LAUNCHER_CHECK_INTERVAL;
@@ -248,12 +254,12 @@ impl Driver {
 
     /// Logs and counts that the control loop has woken up `late`. The proxy workers and the
     /// forwarder process may have been paused too, so their hang timeouts start again.
-    fn report_pause(&mut self, late: Duration) {
+    fn handle_process_pause(&mut self, late: Duration) {
         let now = self.round.woke_at();
         self.report
             .incidents
-            .record_stall(late, self.core.timing().hang_timeout, now);
-        if let Some(suppressed) = self.report.throttle.admit("late", "", now) {
+            .record_control_loop_pause(late, self.core.timing().hang_timeout, now);
+        if let Some(suppressed) = self.report.throttle.admit_log_line("late", "", now) {
             Event::NodeLate {
                 late_ms: milliseconds(late),
                 suppressed,
@@ -261,34 +267,34 @@ impl Driver {
             .emit();
         }
         self.report.metrics.counters.driver_stalls.with([]).inc();
-        self.services.workers.extend_time(now);
-        self.services.forwarding.watch.reset(now);
+        self.services.workers.restart_hang_timeouts(now);
+        self.services.forwarding.watch.restart_timeout(now);
     }
 
     // From the parts to the core.
 
-    fn record(&mut self, input: Input, now: Time) {
+    fn record_input(&mut self, input: Input, now: Time) {
         self.decisions.log_input(&input, &self.core);
         self.core.record(input, now);
     }
 
-    fn handle(&mut self, input: Input) {
-        self.handle_all(vec![input]);
+    fn handle_input(&mut self, input: Input) {
+        self.handle_inputs(vec![input]);
     }
 
-    fn handle_all(&mut self, inputs: Vec<Input>) {
+    fn handle_inputs(&mut self, inputs: Vec<Input>) {
         if !inputs.is_empty() {
             let now = clock::now();
             for input in inputs {
-                self.record(input, now);
+                self.record_input(input, now);
             }
-            self.carry_out_outputs();
+            self.carry_out_core_outputs();
         }
     }
 
-    fn read_guard(&mut self) {
+    fn read_guard_reports(&mut self) {
         for _ in 0..READ_LIMIT {
-            let reports = self.guard.receive();
+            let reports = self.guard.receive_reports();
             if reports.is_empty() {
                 return;
             }
@@ -319,7 +325,7 @@ impl Driver {
                         .handle_report(report, &self.core, &self.report.metrics),
                 );
             }
-            self.handle_all(inputs);
+            self.handle_inputs(inputs);
             for (id, failed, completes_takeover) in announcements {
                 let Some(vip) = self.node.vip(id) else {
                     continue;
@@ -329,7 +335,7 @@ impl Driver {
                     let Reporter {
                         failovers, metrics, ..
                     } = &mut self.report;
-                    failovers.complete_takeover(
+                    failovers.report_completed_takeover(
                         id,
                         &self.core,
                         metrics,
@@ -342,68 +348,68 @@ impl Driver {
     }
 
     fn handle_network_change(&mut self) {
-        if let Err(error) = self.network.follow_host(&self.node) {
+        if let Err(error) = self.network.handle_interface_change(&self.node) {
             self.begin_stop(Some(error));
         }
-        self.services.forwarding.forget_local_addresses();
+        self.services.forwarding.clear_address_and_route_caches();
         // Updating the pools makes the proxy retry the clients that wait because there was no route
         // to a backend.
         self.services.has_outdated_pools = true;
     }
 
-    fn check_address(&mut self) {
-        let Some(address) = self
-            .network
-            .check_address(&self.core, &mut self.node, clock::now())
+    fn update_own_address(&mut self) {
+        let Some(address) =
+            self.network
+                .update_own_address(&self.core, &mut self.node, clock::now())
         else {
             return;
         };
-        self.guard.set_address(address);
+        self.guard.set_node_address(address);
         self.send_recipients_to_guard();
-        self.admin.set_address(address);
-        self.handle(Input::OwnAddress(address));
-        self.introduce();
+        self.admin.set_node_address(address);
+        self.handle_input(Input::OwnAddress(address));
+        self.advertise_to_new_peers();
     }
 
-    fn read_peers(&mut self) {
+    fn read_peer_messages(&mut self) {
         let (inputs, is_awaited) = self
             .network
-            .read(&self.services.forwarding, &mut self.report);
-        self.handle_all(inputs);
+            .receive_from_peers(&self.services.forwarding, &mut self.report);
+        self.handle_inputs(inputs);
         if is_awaited {
-            self.introduce();
+            self.advertise_to_new_peers();
         }
-        self.guard.update_nodes(self.core.members());
+        self.guard.update_node_mac_addresses(self.core.members());
     }
 
     /// Sends an advertisement (the periodic message with this node's state) outside the schedule,
     /// so that new peers learn of this node at once.
-    fn introduce(&mut self) {
-        let advertisement = self.core.introduce(clock::now());
-        self.carry_out(Output::Advertise(advertisement));
+    fn advertise_to_new_peers(&mut self) {
+        let advertisement = self.core.build_extra_advertisement(clock::now());
+        self.carry_out_output(Output::Advertise(advertisement));
     }
 
     /// Informs the core once gossip has delivered the other nodes' health check results and
     /// operator overrides. A starting node takes no VIP before that.
-    fn check_sync(&mut self) {
+    fn record_gossip_sync_if_complete(&mut self) {
         if self
             .network
             .cluster
-            .becomes_synced(&self.core, clock::now())
+            .detect_first_gossip_sync(&self.core, clock::now())
         {
-            self.handle(Input::Synced);
+            self.handle_input(Input::Synced);
         }
     }
 
     fn update_services(&mut self) {
-        for report in self.services.forwarding.receive(clock::now()) {
+        for report in self.services.forwarding.receive_reports(clock::now()) {
             match report {
                 ForwarderReport::Heartbeat => {}
                 ForwarderReport::Firewall(chains) => {
                     let Node {
                         config, identity, ..
                     } = &self.node;
-                    self.services.forwarding.set_firewall(
+                    self.services.forwarding.set_firewall_chains(
                         chains,
                         &self.core,
                         config,
@@ -412,38 +418,48 @@ impl Driver {
                 }
                 ForwarderReport::Send { to, message } => {
                     self.network.peers.send_connections(to, &message);
-                    self.report.count_messages(Channel::Connections, "out", 1);
+                    self.report
+                        .count_peer_messages(Channel::Connections, "out", 1);
                 }
                 ForwarderReport::State(state) => {
                     for count in state.counts.iter().filter(|count| count.begun > 0) {
                         let clients = &mut self.services.clients;
-                        clients.record(config::Transport::Tcp, count.frontend, clock::now());
+                        clients.record_port_use(
+                            config::Transport::Tcp,
+                            count.frontend,
+                            clock::now(),
+                        );
                     }
-                    self.services.forwarding.set_state(state, clock::now());
-                    self.services.count_other_connections();
+                    self.services
+                        .forwarding
+                        .record_reported_state(state, clock::now());
+                    self.services.pass_external_counts_to_proxy();
                 }
             }
         }
         self.guard
-            .update_forwarding(self.services.forwarding.has_rules());
+            .update_has_forwarder(self.services.forwarding.has_rules());
         self.services
-            .update(&self.core, &self.node, &self.launcher, clock::now());
-        let mut inputs = Vec::from_iter(self.services.forwarding.take_transfers());
-        inputs.extend(self.services.listening_changes(&self.core, &self.node));
-        inputs.extend(self.services.take_counts());
+            .supervise_components(&self.core, &self.node, &self.launcher, clock::now());
+        let mut inputs = Vec::from_iter(self.services.forwarding.take_bulk_sync_change());
+        inputs.extend(
+            self.services
+                .listening_state_changes(&self.core, &self.node),
+        );
+        inputs.extend(self.services.take_finished_connection_counts());
         let now = clock::now();
-        inputs.extend(self.services.paths.read_host(
+        inputs.extend(self.services.paths.collect_path_check_inputs(
             &self.core,
             &self.node,
             &self.services.proxy,
             &self.services.forwarding,
             now,
         ));
-        self.handle_all(inputs);
+        self.handle_inputs(inputs);
     }
 
-    fn supervise_guard(&mut self, action: SupervisorAction) {
-        if self.guard.carry_out(action, &mut self.core) {
+    fn carry_out_supervisor_action(&mut self, action: SupervisorAction) {
+        if self.guard.carry_out_action(action, &mut self.core) {
             self.send_recipients_to_guard();
         }
     }
@@ -456,58 +472,62 @@ impl Driver {
     /// Evaluates the other nodes' gossip values again if the roster (the list of the cluster's
     /// nodes) has changed. That is needed because a node's values can arrive before its first
     /// advertisement adds it to the roster.
-    fn reread_gossip(&mut self) {
+    fn reevaluate_gossip_on_roster_change(&mut self) {
         if std::mem::take(&mut self.network.has_other_roster) {
             let inputs = self.network.evaluate_gossip(&self.core, &self.node);
-            self.handle_all(inputs);
+            self.handle_inputs(inputs);
         }
     }
 
     /// Removes the dead node `name` from the list of the nodes that the cluster expects, at the
     /// request of the operator `by`. Gossip passes the removal on to all nodes.
-    fn forget(&mut self, name: &str, by: &str) -> Result<(), ErrorReport> {
-        roster::check_forget(self.core.roster(), &self.node, name)?;
-        self.handle(Input::Forget(member_id(name)));
+    fn forget_dead_node(&mut self, name: &str, by: &str) -> Result<(), ErrorReport> {
+        roster::validate_forget_request(self.core.roster(), &self.node, name)?;
+        self.handle_input(Input::Forget(member_id(name)));
         Event::MemberForgotten { member: name, by }.emit();
         Ok(())
     }
 
-    fn update_adoption(&mut self) {
+    fn update_keepalived_adoption(&mut self) {
         self.adoption
             .update_sockets(&self.node, &self.launcher, clock::now());
-        let inputs = self.adoption.update(&self.core, clock::now());
-        self.handle_all(inputs);
+        let inputs = self
+            .adoption
+            .advertise_and_continue_migration(&self.core, clock::now());
+        self.handle_inputs(inputs);
     }
 
     fn read_inbox(&mut self) {
-        for notification in self.inbox.take() {
+        for notification in self.inbox.take_all() {
             match notification {
-                Notification::Health(result) => self.handle_health(result),
+                Notification::Health(result) => self.handle_health_report(result),
                 Notification::Proxy(report) => {
                     self.health.record_closed_port(report, &self.node.config);
                     self.report.handle_proxy_report(report, &self.core);
-                    self.handle_all(Vec::from_iter(health::read_connect(report)));
+                    self.handle_inputs(Vec::from_iter(health::connect_report_to_input(report)));
                 }
                 Notification::Gossip(news) => {
                     match self
                         .network
                         .handle_gossip(news, &self.core, &self.node, &mut self.report)
                     {
-                        Ok(inputs) => self.handle_all(inputs),
+                        Ok(inputs) => self.handle_inputs(inputs),
                         Err(error) => self.begin_stop(Some(error)),
                     }
                 }
                 Notification::Seed { name, addresses } => {
-                    let input = self.network.read_seed(name, &addresses, &self.core);
-                    self.handle_all(Vec::from_iter(input));
+                    let input = self
+                        .network
+                        .handle_seed_lookup(name, &addresses, &self.core);
+                    self.handle_inputs(Vec::from_iter(input));
                 }
                 Notification::Forget {
                     node,
                     operator,
                     answer,
                 } => {
-                    let outcome = self.forget(&node, &operator);
-                    self.answer(Some(answer), outcome);
+                    let outcome = self.forget_dead_node(&node, &operator);
+                    self.reply_to_operator(Some(answer), outcome);
                 }
                 // Skip the override if the request has timed out, because the client was told that
                 // nothing has changed.
@@ -522,26 +542,26 @@ impl Driver {
                     // disconnected, `span` is its last handle.
                     let _span = tracing::info_span!(parent: &span, "driver.said").entered();
                     let outcome = self.set_override(&request, &operator);
-                    self.answer(Some(answer), outcome);
+                    self.reply_to_operator(Some(answer), outcome);
                 }
                 Notification::BeginReload {
                     is_signal: true, ..
-                } if self.postpone_reload() => {}
+                } if self.postpone_reload_if_upgrading() => {}
                 Notification::BeginReload { answer, .. } => {
-                    let current = self.check_can_change().map(|()| RunningNode {
+                    let current = self.check_config_may_change().map(|()| RunningNode {
                         node: self.node.clone(),
-                        in_use: self.services.listeners.in_use(),
-                        baseline: self.baseline(),
+                        in_use: self.services.listeners.configured_or_open(),
+                        baseline: self.baseline_for_config_trial(),
                     });
                     // The send fails only if the background thread has ended.
                     let _ = answer.send(current);
                 }
                 Notification::Baseline(answer) => {
                     // The send fails only if the admin client has disconnected.
-                    let _ = answer.send(self.baseline());
+                    let _ = answer.send(self.baseline_for_config_trial());
                 }
-                Notification::StartNewDaemon(reason) => upgrade::start_attempt(self, reason),
-                Notification::Reload(checked, requester) => self.reload(checked, requester),
+                Notification::StartNewDaemon(reason) => upgrade::start_new_daemon(self, reason),
+                Notification::Reload(checked, requester) => self.finish_reload(checked, requester),
                 Notification::InvalidFiles(error) => self.report.incidents.file_error = error,
                 Notification::AcceptSecrets(secrets) => self
                     .guard
@@ -550,43 +570,49 @@ impl Driver {
                 Notification::Publish(values) => self.network.gossip.publish(values),
                 Notification::ViewCluster(answer) => {
                     // The send fails only if the background thread has ended.
-                    let _ = answer.send(self.network.cluster.reload_view(&self.core, &self.node));
+                    let _ = answer.send(
+                        self.network
+                            .cluster
+                            .cluster_reload_view(&self.core, &self.node),
+                    );
                 }
                 Notification::Adopt(request, answer) => {
-                    self.update_adoption();
-                    let inputs = self.adoption.begin(
+                    self.update_keepalived_adoption();
+                    let inputs = self.adoption.start_migration(
                         request,
                         answer,
                         &self.core,
                         &self.node.config,
                         clock::now(),
                     );
-                    self.handle_all(inputs);
+                    self.handle_inputs(inputs);
                 }
                 Notification::ListOldConnections(service, answer) => {
                     // The send fails only if the admin client has disconnected.
-                    let _ = answer.send(self.services.old_daemons.request_lists(service));
+                    let _ =
+                        answer.send(self.services.old_daemons.request_connection_lists(service));
                 }
-                Notification::Refresh(answer) => self.report.status.request(Some(answer)),
+                Notification::Refresh(answer) => self.report.status.request_snapshot(Some(answer)),
                 Notification::Terminate => self.begin_stop(None),
             }
         }
     }
 
-    fn handle_health(&mut self, result: HealthReport) {
+    fn handle_health_report(&mut self, result: HealthReport) {
         let core = &self.core;
         let report = &mut self.report;
         let input = match result {
             HealthReport::Backend(result) => {
-                let input = health::read_health_check(&result, core, report);
-                self.handle_all(Vec::from_iter(input));
+                let input = health::health_result_to_input(&result, core, report);
+                self.handle_inputs(Vec::from_iter(input));
                 if !result.is_repeated {
-                    self.health.follow_verdict(result.backend, &self.core);
+                    self.health
+                        .update_down_addresses(result.backend, &self.core);
                 }
                 return;
             }
-            HealthReport::Agent(agent) => health::read_agent(agent, core, report),
-            HealthReport::Lookup(result) => health::read_lookup(result, core),
+            HealthReport::Agent(agent) => health::agent_report_to_input(agent, core, report),
+            HealthReport::Lookup(result) => health::dns_result_to_input(result, core),
             HealthReport::Command {
                 check,
                 outcome,
@@ -594,7 +620,7 @@ impl Driver {
                 is_extra,
             } => {
                 let from = core.check_result(check).verdict;
-                let input = health::read_check(
+                let input = health::check_result_to_input(
                     check,
                     &outcome,
                     began_at,
@@ -602,10 +628,10 @@ impl Driver {
                     &self.node.config,
                     report,
                 );
-                self.handle_all(Vec::from_iter(input));
+                self.handle_inputs(Vec::from_iter(input));
                 if from != self.core.check_result(check).verdict {
-                    self.network.mark_values_outdated();
-                    health::report_check(check, from, outcome, &self.node.config);
+                    self.network.mark_gossip_values_outdated();
+                    health::log_check_verdict_change(check, from, outcome, &self.node.config);
                 }
                 return;
             }
@@ -613,7 +639,7 @@ impl Driver {
                 // An empty check file keeps the last result, even one from before an upgrade. If
                 // there is no result yet, the check passes.
                 let Some(number) = core.check_result(check).number else {
-                    return self.handle_health(HealthReport::Command {
+                    return self.handle_health_report(HealthReport::Command {
                         check,
                         outcome: Ok(()),
                         began_at: std::time::Instant::now(),
@@ -623,31 +649,32 @@ impl Driver {
                 Some(Input::FileChecked { check, number })
             }
             HealthReport::Notified { change, failure } => {
-                self.health.handle_notified(&change, failure)
+                self.health.handle_notify_result(&change, failure)
             }
             HealthReport::Path { number, outcome } => {
                 // Take a snapshot now. A failed path check can move the VIP before the next regular
                 // snapshot, and the failure would then be missing from the log.
-                self.report.status.request(None);
+                self.report.status.request_snapshot(None);
                 Some(Input::PathChecked {
                     number,
-                    outcome: paths::outcome(&outcome),
+                    outcome: paths::to_core_outcome(&outcome),
                 })
             }
         };
-        self.handle_all(Vec::from_iter(input));
+        self.handle_inputs(Vec::from_iter(input));
     }
 
     /// Validates and sets an operator's override, such as a drain or the move of a VIP. Returns all
     /// overrides that are then in force for the same backend, VIP or node.
     fn set_override(&mut self, request: &OverrideRequest, by: &str) -> OverrideResult {
-        let target = overrides::check(&self.core, &self.node, request)?;
+        let target = overrides::resolve_target(&self.core, &self.node, request)?;
         let now = clock::now();
-        overrides::check_spares(&self.core, &self.node, request, now)?;
+        overrides::check_drain_keeps_vips_served(&self.core, &self.node, request, now)?;
         overrides::check_move(&self.core, &self.node, &target, request, now)?;
         for setting in &request.settings {
-            let entry = overrides::entry(&self.core, &self.node, setting, request.duration, now);
-            self.record(
+            let entry =
+                overrides::new_override(&self.core, &self.node, setting, request.duration, now);
+            self.record_input(
                 Input::Override {
                     target: target.clone(),
                     entry,
@@ -673,29 +700,30 @@ impl Driver {
             }
             .emit();
         }
-        let mut overrides = snapshot::overrides(&self.core, &self.node.identity, now);
+        let mut overrides = snapshot::list_overrides(&self.core, &self.node.identity, now);
         overrides.entries.retain(|entry| entry.target == target);
         Ok(overrides)
     }
 
     // From the core to the parts.
 
-    fn carry_out_outputs(&mut self) {
+    fn carry_out_core_outputs(&mut self) {
         while let Some(output) = self.core.poll_output() {
-            self.carry_out(output);
+            self.carry_out_output(output);
         }
         self.guard.send_orders();
     }
 
-    fn carry_out(&mut self, output: Output) {
+    fn carry_out_output(&mut self, output: Output) {
         self.decisions.log_output(&output, &self.core);
         match output {
             Output::Advertise(advertisement) => {
                 self.network
-                    .advertise(advertisement, &mut self.core, &self.report);
+                    .broadcast_advertisement(advertisement, &mut self.core, &self.report);
             }
             Output::Send { to, message } => {
-                self.network.send(to, message, &self.core, &self.report);
+                self.network
+                    .send_to_member(to, message, &self.core, &self.report);
             }
             Output::Order(vip, order) => {
                 let is_active = || {
@@ -708,46 +736,50 @@ impl Driver {
                         .failovers
                         .record_release_order(vip, clock::now());
                 }
-                self.guard.order_vip(vip, order);
+                self.guard.queue_vip_order(vip, order);
             }
             Output::SharesChanged { vip } => {
                 self.core
                     .vip(vip)
                     .into_iter()
-                    .for_each(|vip| self.guard.set_shares(vip));
+                    .for_each(|vip| self.guard.queue_connection_shares(vip));
             }
             Output::CountConnections { vip, reset } => {
                 self.services
-                    .count_connections(vip, &self.node.addresses_of(vip));
-                self.guard.order_vip(vip, VipOrder::Reset(reset));
+                    .start_counting_connections(vip, &self.node.addresses_of_vip(vip));
+                self.guard.queue_vip_order(vip, VipOrder::Reset(reset));
             }
             Output::CutConnections { vip, service: None } => {
                 self.services
-                    .abandon_connections(&self.node.addresses_of(vip));
+                    .abandon_connections(&self.node.addresses_of_vip(vip));
             }
             Output::CutConnections { vip, service } => {
                 self.services
                     .proxy
-                    .abandon_connections(service, &self.node.addresses_of(vip));
+                    .abandon_connections(service, &self.node.addresses_of_vip(vip));
             }
             Output::CheckPaths(checks) => {
                 let checks = checks.into_iter().filter_map(|(number, check)| {
-                    Some((number, paths::health_check(check, &self.node.config)?))
+                    Some((
+                        number,
+                        paths::path_check_for_health_thread(check, &self.node.config)?,
+                    ))
                 });
                 self.health.checks.check_paths(checks.collect());
             }
-            Output::ResetClients(list) => self.guard.order(&Order::ResetClients(list)),
+            Output::ResetClients(list) => self.guard.queue_order(&Order::ResetClients(list)),
             Output::TryNeighbour { vip, address } => {
-                self.guard.order(&Order::TryNeighbour(vip, address));
+                self.guard.queue_order(&Order::TryNeighbour(vip, address));
             }
             Output::PoolsChanged => {
-                self.network.mark_values_outdated();
+                self.network.mark_gossip_values_outdated();
                 self.services.has_outdated_pools = true;
             }
             Output::BackendSharesChanged => self.services.has_outdated_shares = true,
             Output::CountBackendLoads => self.services.owes_loads = true,
             Output::BackendChanged { backend, change } => {
-                self.report.report_verdict(backend, change, &self.core);
+                self.report
+                    .report_backend_health_change(backend, change, &self.core);
             }
             Output::SuspectPort { backend, address } => {
                 self.health.checks.report_closed_port(backend, address);
@@ -758,16 +790,16 @@ impl Driver {
                 self.health.checks.pause(backend, pause);
             }
             Output::OverrideChanged { entry } => {
-                self.network.mark_values_outdated();
+                self.network.mark_gossip_values_outdated();
                 self.report
-                    .measure_convergence(entry, &self.core, &self.node);
+                    .measure_override_propagation(entry, &self.core, &self.node);
             }
             Output::MemberRemoved { member } => {
                 self.network.peers.remove_member(member);
                 self.network.cluster.remove_member(member);
             }
             Output::RosterChanged => {
-                self.network.mark_values_outdated();
+                self.network.mark_gossip_values_outdated();
                 self.network.has_other_roster = true;
                 if self.network.update_recipients(&self.core) {
                     self.send_recipients_to_guard();
@@ -777,11 +809,11 @@ impl Driver {
                 if let Claimant::Member(_) = by {
                     self.health.notify.record_conflict(vip, clock::now());
                 }
-                self.report.report_conflict(vip, by, &self.core);
+                self.report.report_vip_conflict(vip, by, &self.core);
             }
             Output::Transition(transition) => {
-                self.report.status.request(None);
-                self.health.notify(&transition, &self.node);
+                self.report.status.request_snapshot(None);
+                self.health.start_notify_commands(&transition, &self.node);
                 self.report.failovers.record_transition(
                     transition,
                     &self.report.metrics,
@@ -794,19 +826,21 @@ impl Driver {
     /// Publishes this node's gossip values, log lines about changes, and the status snapshot. If
     /// the core has urgent work due, for example a takeover, this is left to a later round of the
     /// control loop, unless the snapshot is overdue.
-    fn report_if_idle(&mut self) {
+    fn publish_state_if_idle(&mut self) {
         let now = clock::now();
-        if now < self.core.next_deadline(now) || self.report.status.is_overdue(now) {
+        if now < self.core.next_deadline(now) || self.report.status.is_snapshot_overdue(now) {
             self.network
-                .publish(&self.core, &self.node, &self.guard.keyring, now);
-            self.report_changes();
-            if self.report.status.is_due(now) && !self.core.awaits_first_count(now) {
+                .publish_gossip_values(&self.core, &self.node, &self.guard.keyring, now);
+            self.log_state_changes();
+            if self.report.status.is_snapshot_due(now)
+                && !self.core.awaits_first_connection_count(now)
+            {
                 self.publish_snapshot();
             }
         }
     }
 
-    fn report_changes(&mut self) {
+    fn log_state_changes(&mut self) {
         self.report
             .report_changes(&self.core, &self.node, &self.services, self.stop.is_some());
     }
@@ -825,7 +859,7 @@ impl Driver {
             health,
             ..
         } = self;
-        report.publish(
+        report.publish_snapshot(
             core,
             node,
             guard,
@@ -838,15 +872,15 @@ impl Driver {
 
     /// Replies to an operator's request. A new snapshot is published first, so that the client's
     /// next status query shows the change.
-    fn answer<T>(&mut self, client: Option<oneshot::Sender<T>>, outcome: T) {
+    fn reply_to_operator<T>(&mut self, client: Option<oneshot::Sender<T>>, outcome: T) {
         // It is safe to decide in the middle of a round, because the guard's reports and the peers'
         // messages are read before the operators' requests.
         self.core.decide(self.round.woke_at());
-        self.carry_out_outputs();
+        self.carry_out_core_outputs();
         if self.services.has_outdated_pools {
-            self.services.update_pools(&self.core, &self.node);
+            self.services.update_backend_pools(&self.core, &self.node);
         }
-        self.report_changes();
+        self.log_state_changes();
         self.publish_snapshot();
         // The send fails only if the admin client has disconnected. The log has the result.
         let _ = client.map(|client| client.send(outcome));
@@ -856,21 +890,21 @@ impl Driver {
     /// `local_ports`, list the firewall chains that may explain failing path checks, or probe
     /// whether another machine uses a VIP that this node holds. Such a machine may stay silent
     /// until it gets an ARP or ND probe.
-    fn look_for_causes(&mut self) {
+    fn order_guard_diagnostics(&mut self) {
         let now = clock::now();
         if let Some(is_on) =
             self.services
                 .paths
-                .take_watch_order(&self.core, &self.node.config, now)
+                .take_client_recording_order(&self.core, &self.node.config, now)
         {
-            self.guard.order(&Order::WatchClients(is_on));
+            self.guard.queue_order(&Order::WatchClients(is_on));
         }
         if self
             .services
             .paths
-            .are_chains_due(&self.core, &self.node.config, now)
+            .is_firewall_listing_due(&self.core, &self.node.config, now)
         {
-            self.guard.order(&Order::ListDroppingChains);
+            self.guard.queue_order(&Order::ListDroppingChains);
         }
 
         let probed = self
@@ -882,9 +916,9 @@ impl Driver {
         let held = probed
             .map(|vip| vip.id)
             .filter(|vip| is_held_here(&self.core, *vip));
-        if let Some(vip) = self.report.incidents.next_probe(held, now) {
+        if let Some(vip) = self.report.incidents.next_conflict_probe(held, now) {
             self.guard
-                .order_vip(vip, VipOrder::Probe(ProbeTarget::ALL, now));
+                .queue_vip_order(vip, VipOrder::Probe(ProbeTarget::ALL, now));
         }
     }
 
@@ -892,7 +926,7 @@ impl Driver {
 
     /// Fails while the daemon is stopping or a new daemon is starting, because the configuration
     /// must not change then.
-    fn check_can_change(&self) -> Result<(), ErrorReport> {
+    fn check_config_may_change(&self) -> Result<(), ErrorReport> {
         if self.stop.is_some() {
             return Err(Failure::new(
                 "the daemon is stopping",
@@ -908,24 +942,28 @@ impl Driver {
         Ok(())
     }
 
-    fn voters(&self) -> Option<RunningVoters> {
-        RunningVoters::of(&self.node.config, &self.core, clock::now())
+    fn running_voters(&self) -> Option<RunningVoters> {
+        RunningVoters::from_running_node(&self.node.config, &self.core, clock::now())
     }
 
     /// If a new daemon is starting, schedules a reload for when that start has succeeded or failed,
     /// and returns true. Otherwise returns false.
-    fn postpone_reload(&mut self) -> bool {
+    fn postpone_reload_if_upgrading(&mut self) -> bool {
         self.upgrade
             .as_mut()
             .map(|attempt| attempt.reload_again = true)
             .is_some()
     }
 
-    fn baseline(&mut self) -> Baseline {
+    fn baseline_for_config_trial(&mut self) -> Baseline {
         self.services.update_client_history(clock::now());
         let listeners = &self.services.listeners;
-        let ports = listeners.in_use().iter().map(Listener::port).collect();
-        let running = Running::new(&self.node, ports, self.voters());
+        let ports = listeners
+            .configured_or_open()
+            .iter()
+            .map(Listener::transport_and_address)
+            .collect();
+        let running = Running::new(&self.node, ports, self.running_voters());
         Baseline::new(
             &self.core,
             &self.node,
@@ -939,48 +977,49 @@ impl Driver {
     /// Finishes a reload with the result of checking the configuration files: applies the new
     /// configuration in this daemon, starts a new daemon for it, or reports the refusal to
     /// `requester`.
-    fn reload(&mut self, checked: Result<Box<Checked>, ErrorReport>, requester: Requester) {
+    fn finish_reload(&mut self, checked: Result<Box<Checked>, ErrorReport>, requester: Requester) {
         // A reload by SIGHUP has no client that could get a refusal and try again.
-        if requester.answer.is_none() && self.postpone_reload() {
+        if requester.answer.is_none() && self.postpone_reload_if_upgrading() {
             return;
         }
-        let outcome = match checked.and_then(|checked| self.check_can_change().map(|()| *checked)) {
-            Ok(Checked {
-                changed,
-                method: Method::NewDaemon,
-                valid,
-            }) => {
-                let is_witness = valid
-                    .node
-                    .config
-                    .cluster
-                    .is_witness(&self.node.identity.name);
-                self.core
-                    .record(Input::BecomesWitness(is_witness), clock::now());
-                return upgrade::start_attempt(
-                    self,
-                    StartReason::Replace {
-                        changed: Some(changed),
-                        requester,
-                    },
-                );
-            }
-            Ok(Checked {
-                valid,
-                changed,
-                method: Method::InPlace(listeners),
-            }) => Ok(self.apply_config(valid, changed, listeners)),
-            Err(refused) => Err(refused),
-        };
+        let outcome =
+            match checked.and_then(|checked| self.check_config_may_change().map(|()| *checked)) {
+                Ok(Checked {
+                    changed,
+                    method: Method::NewDaemon,
+                    valid,
+                }) => {
+                    let is_witness = valid
+                        .node
+                        .config
+                        .cluster
+                        .is_witness(&self.node.identity.name);
+                    self.core
+                        .record(Input::BecomesWitness(is_witness), clock::now());
+                    return upgrade::start_new_daemon(
+                        self,
+                        StartReason::Replace {
+                            changed: Some(changed),
+                            requester,
+                        },
+                    );
+                }
+                Ok(Checked {
+                    valid,
+                    changed,
+                    method: Method::InPlace(listeners),
+                }) => Ok(self.apply_config(valid, changed, listeners)),
+                Err(refused) => Err(refused),
+            };
         self.report_reload(outcome, requester);
     }
 
     fn report_reload(&mut self, outcome: ReloadResult, requester: Requester) {
         if outcome.is_ok() {
-            self.health.notify.retry_now(clock::now());
+            self.health.notify.retry_failed_commands_now(clock::now());
         }
         self.report.report_reload(&outcome, &requester.by);
-        self.answer(requester.answer, outcome);
+        self.reply_to_operator(requester.answer, outcome);
     }
 
     fn apply_config(&mut self, valid: Valid, changed: Vec<String>, listeners: Opened) -> Reloaded {
@@ -998,11 +1037,11 @@ impl Driver {
             interfaces,
             ..
         } = valid;
-        self.launcher.keep_files(files);
+        self.launcher.keep_config_files_for_restart(files);
         self.admin
             .reload(&config.admin, self.node.identity.address, certificate);
         self.guard.replace_secrets(&secrets, &mut self.core);
-        self.network.mark_values_outdated();
+        self.network.mark_gossip_values_outdated();
         let reloaded = Reloaded {
             config: short_digest.clone(),
             changed,
@@ -1032,7 +1071,7 @@ impl Driver {
                 .with_config(&node.config, &config::hex(&digest)),
         );
         report.failovers.reload(&node.config);
-        report.incidents.retain(core);
+        report.incidents.remove_unconfigured(core);
         self.health.reload(&node.config, core);
 
         let mut removed = before.vip_addresses();
@@ -1041,11 +1080,11 @@ impl Driver {
         if !removed.is_empty() {
             services.abandon_connections(&removed);
         }
-        services.apply(listeners, core, node, clock::now());
-        let mut inputs = services.listening_changes(core, node);
+        services.apply_config(listeners, core, node, clock::now());
+        let mut inputs = services.listening_state_changes(core, node);
         inputs.extend(self.network.reload(&interfaces, core, node));
         self.guard.reload(&node.config, interfaces, core);
-        self.handle_all(inputs);
+        self.handle_inputs(inputs);
         reloaded
     }
 
@@ -1066,6 +1105,6 @@ impl Driver {
             // do that, but an error may not.
             return;
         }
-        self.handle(Input::Shutdown);
+        self.handle_input(Input::Shutdown);
     }
 }

@@ -9,9 +9,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::background::{SeedName, seed_names};
+use crate::background::{SeedName, seed_host_names};
 use crate::cluster::clock_offsets::{ClockOffsets, set_wall_clock};
-use crate::cluster::gossip_keys::{self, Clocks, milliseconds_ahead, wall_clock};
+use crate::cluster::gossip_keys::{self, Clocks, member_clock_offset_ms, wall_clock_unix_ms};
 use crate::cluster::reload_messages::Requests;
 use crate::cluster::roster::own_admin_address;
 use crate::cluster::state::ClusterState;
@@ -98,7 +98,7 @@ impl Network {
             peers,
             gossip,
             cluster: ClusterState::new(),
-            seed_names: watch::Sender::new(seed_names(&node.config)),
+            seed_names: watch::Sender::new(seed_host_names(&node.config)),
             reload_requests: watch::Sender::default(),
             has_other_roster: false,
             is_name_chosen,
@@ -166,7 +166,7 @@ impl Network {
     /// Reads the queued datagrams from the other nodes. Returns their messages as inputs for the
     /// core, and whether a node has just completed the handshake and needs a first advertisement
     /// with this node's state.
-    pub(super) fn read(
+    pub(super) fn receive_from_peers(
         &mut self,
         forwarding: &Forwarding,
         report: &mut Reporter,
@@ -177,7 +177,7 @@ impl Network {
             match self.peers.receive(clock::now()) {
                 None => break,
                 Some(Received::Input(channel, input)) => {
-                    report.count_messages(channel, "in", 1);
+                    report.count_peer_messages(channel, "in", 1);
                     if let Input::Received {
                         from,
                         message: Message::Advertisement(advertisement),
@@ -185,8 +185,12 @@ impl Network {
                         ..
                     } = &input
                     {
-                        self.clock_offsets
-                            .record(*from, advertisement, *age, Timestamp::now());
+                        self.clock_offsets.record_sample(
+                            *from,
+                            advertisement,
+                            *age,
+                            Timestamp::now(),
+                        );
                     }
                     inputs.push(input);
                 }
@@ -200,23 +204,27 @@ impl Network {
                 }
                 Some(Received::Handshake | Received::Incomplete) => {}
                 Some(Received::Connections(from, message)) => {
-                    report.count_messages(Channel::Connections, "in", 1);
-                    forwarding.deliver(from, message);
+                    report.count_peer_messages(Channel::Connections, "in", 1);
+                    forwarding.deliver_replication_message(from, message);
                 }
                 Some(Received::Gossip(datagram, from)) => self.gossip.receive(datagram, from),
                 Some(Received::OtherVersion(from)) => {
-                    report.report_rejected(Channel::Advertisement, Reject::Version, Some(from));
+                    report.report_rejected_message(
+                        Channel::Advertisement,
+                        Reject::Version,
+                        Some(from),
+                    );
                     inputs.extend([Input::OtherVersion, Input::Contact(from.ip())]);
                 }
                 Some(Received::Rejected(channel, reason, from)) => {
-                    report.report_rejected(channel, reason, Some(from));
+                    report.report_rejected_message(channel, reason, Some(from));
                 }
             }
         }
         (inputs, is_proven)
     }
 
-    pub(super) fn advertise(
+    pub(super) fn broadcast_advertisement(
         &mut self,
         mut advertisement: Advertisement,
         core: &mut Core,
@@ -225,14 +233,14 @@ impl Network {
         set_wall_clock(&mut advertisement);
         let (sent, beacons) = self
             .peers
-            .advertise(advertisement, core.take_beacon(clock::now()));
-        report.count_messages(Channel::Advertisement, "out", sent);
-        report.count_messages(Channel::Beacon, "out", beacons);
+            .advertise(advertisement, core.confirm_beacon(clock::now()));
+        report.count_peer_messages(Channel::Advertisement, "out", sent);
+        report.count_peer_messages(Channel::Beacon, "out", beacons);
         let failures = &report.metrics.counters.peer_send_failures;
         failures.with([]).inc_by(self.peers.take_send_failures());
     }
 
-    pub(super) fn send(
+    pub(super) fn send_to_member(
         &mut self,
         to: MemberId,
         mut message: Message,
@@ -246,7 +254,7 @@ impl Network {
             return;
         };
         self.peers.send(address, &message);
-        report.count_messages(Channel::Advertisement, "out", 1);
+        report.count_peer_messages(Channel::Advertisement, "out", 1);
     }
 
     /// Passes the addresses of the nodes that this node has to send to from the core to the peer
@@ -266,7 +274,7 @@ impl Network {
 
     /// Handles the addresses that DNS has `found` for a `host` in `cluster.seeds`. Returns an input
     /// for the core if they have changed. An empty result keeps the previous addresses.
-    pub(super) fn read_seed(
+    pub(super) fn handle_seed_lookup(
         &mut self,
         host: String,
         found: &[SocketAddr],
@@ -303,8 +311,8 @@ impl Network {
                 message,
             } => {
                 // The events can't be ordered without the offset. A later request gets them again.
-                if let Some(ahead) = self.clock_offsets.ahead(member) {
-                    report.events.receive(from, message, ahead);
+                if let Some(ahead) = self.clock_offsets.estimated_offset(member) {
+                    report.events.queue_peer_message(from, message, ahead);
                 }
             }
             gossip::Report::NameTaken { address, younger } => {
@@ -341,8 +349,8 @@ impl Network {
                 bytes_received,
                 bytes_sent,
             } => {
-                report.count_messages(Channel::Gossip, "in", received);
-                report.count_messages(Channel::Gossip, "out", sent);
+                report.count_peer_messages(Channel::Gossip, "in", received);
+                report.count_peer_messages(Channel::Gossip, "out", sent);
                 report
                     .metrics
                     .counters
@@ -357,7 +365,7 @@ impl Network {
                     .inc_by(bytes_sent);
             }
             gossip::Report::Rejected(reason) => {
-                report.report_rejected(Channel::Gossip, reason, None);
+                report.report_rejected_message(Channel::Gossip, reason, None);
             }
             gossip::Report::Dropped { why, count } => {
                 let labels = ["gossip", why.as_str()];
@@ -380,8 +388,8 @@ impl Network {
         if let Err(error) = self.peers.set_interfaces(interfaces) {
             tracing::warn!("{error}");
         }
-        self.seed_names.send_replace(seed_names(&node.config));
-        self.cluster.reload();
+        self.seed_names.send_replace(seed_host_names(&node.config));
+        self.cluster.invalidate_health_views();
         self.evaluate_gossip(core, node)
     }
 
@@ -389,9 +397,9 @@ impl Network {
     /// resulting inputs for the core, and passes the nodes' reload requests to the background
     /// thread.
     pub(super) fn evaluate_gossip(&mut self, core: &Core, node: &Node) -> Vec<Input> {
-        let changes = with_clocks(core, |clocks| {
+        let changes = with_member_clocks(core, |clocks| {
             self.cluster
-                .evaluate(node, |id| core.is_present(id, clocks.now), clocks)
+                .evaluate_gossip(node, |id| core.is_node_running(id, clocks.now), clocks)
         });
         self.reload_requests.send_replace(changes.reload_requests);
         changes.inputs
@@ -399,21 +407,27 @@ impl Network {
 
     /// Makes the next `publish_gossip_values` recompute what this node publishes by gossip, because
     /// a health state, an override, a secret or the configuration has changed.
-    pub(super) fn mark_values_outdated(&mut self) {
+    pub(super) fn mark_gossip_values_outdated(&mut self) {
         self.published_revision = None;
     }
 
     /// Recomputes the key-value pairs that this node publishes by gossip, if they may have changed,
     /// and at most once per `PUBLISH_INTERVAL`. Gossip sends only the pairs that really differ.
-    pub(super) fn publish(&mut self, core: &Core, node: &Node, secrets: &Keyring, now: Time) {
+    pub(super) fn publish_gossip_values(
+        &mut self,
+        core: &Core,
+        node: &Node,
+        secrets: &Keyring,
+        now: Time,
+    ) {
         let revision = (core.revision(), self.cluster.started);
         if now >= self.may_publish_at && self.published_revision.replace(revision) != Some(revision)
         {
             self.may_publish_at = now + PUBLISH_INTERVAL;
-            let mut values = gossip_keys::node_values(core, node, own_admin_address(node));
-            values.extend(self.override_slots.update(core.overrides()));
+            let mut values = gossip_keys::own_gossip_values(core, node, own_admin_address(node));
+            values.extend(self.override_slots.assign_gossip_keys(core.overrides()));
             self.gossip.publish(values.into_iter().chain([
-                gossip_keys::secret_value(&secrets.ids()),
+                gossip_keys::secret_ids_value(&secrets.ids()),
                 gossip_keys::cluster_start_value(self.cluster.started),
             ]));
         }
@@ -422,7 +436,7 @@ impl Network {
     /// Reacts to a change of this machine's interfaces or addresses: updates the peer sockets, and
     /// notes whether the node's own address is missing. Fails if a new address shows that the node
     /// has started under the wrong name, so that it has to stop.
-    pub(super) fn follow_host(&mut self, node: &Node) -> Result<(), Failure> {
+    pub(super) fn handle_interface_change(&mut self, node: &Node) -> Result<(), Failure> {
         let Node {
             config, identity, ..
         } = node;
@@ -452,7 +466,7 @@ impl Network {
     /// configured one is back. A node without live peers also chooses again when the names in
     /// `cluster.seeds` resolve to other addresses. Returns the new address, or `None` without a
     /// change.
-    pub(super) fn check_address(
+    pub(super) fn update_own_address(
         &mut self,
         core: &Core,
         node: &mut Node,
@@ -495,7 +509,7 @@ impl Network {
 /// The addresses from the latest DNS lookup of `host`, a name in `cluster.seeds`. Empty if there
 /// are none.
 fn addresses_of_seed(core: &Core, host: &str) -> Vec<IpAddr> {
-    let mut entries = core.roster().entries().iter();
+    let mut entries = core.roster().configured_nodes().iter();
     let seed = entries.find(|named| named.node.is_seed_name(host));
     seed.map(|named| named.addresses.clone())
         .unwrap_or_default()
@@ -503,13 +517,13 @@ fn addresses_of_seed(core: &Core, host: &str) -> Vec<IpAddr> {
 
 /// Calls `read` with this node's current wall-clock and monotonic time, and with the offset of each
 /// other node's wall clock.
-fn with_clocks<T>(core: &Core, read: impl FnOnce(Clocks<'_>) -> T) -> T {
-    let wall = wall_clock();
+fn with_member_clocks<T>(core: &Core, read: impl FnOnce(Clocks<'_>) -> T) -> T {
+    let wall = wall_clock_unix_ms();
     let now = clock::now();
     let ahead: BTreeMap<_, _> = core
         .members()
         .iter()
-        .map(|(id, member)| (id, milliseconds_ahead(member, wall, now)))
+        .map(|(id, member)| (id, member_clock_offset_ms(member, wall, now)))
         .collect();
     read(Clocks {
         wall,

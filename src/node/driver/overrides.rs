@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::cluster::gossip_keys::wall_clock;
+use crate::cluster::gossip_keys::wall_clock_unix_ms;
 use crate::report::describe_faults;
 use crate::setup::Node;
 use chinthe_config::{Vip, did_you_mean};
@@ -18,7 +18,7 @@ use chinthe_wire::{member_id, vip_id};
 /// Checks that the names in an operator's override request exist, and returns the backend, VIP or
 /// node that the override applies to. For a VIP in a group of VIPs that move together, that is the
 /// group's leading VIP.
-pub(super) fn check(
+pub(super) fn resolve_target(
     core: &Core,
     node: &Node,
     request: &OverrideRequest,
@@ -30,11 +30,11 @@ pub(super) fn check(
         .all(|setting| OverrideValue::from(setting).is_default());
     let mut overrides = core.overrides().iter();
     if !(is_end && overrides.any(|(target, _)| *target == request.target)) {
-        check_target(core, node, &request.target)?;
+        check_target_exists(core, node, &request.target)?;
     }
     for setting in &request.settings {
         if let OverrideSetting::Holder(Some(holder)) = setting {
-            check_holder(core, node, holder)?;
+            check_node_can_hold_vips(core, node, holder)?;
         }
     }
     Ok(match &request.target {
@@ -51,7 +51,7 @@ pub(super) fn check(
 /// Refuses a request to drain a node if a VIP would not be served without that node and the nodes
 /// that are drained already, or if the ports of a remaining node are not checked yet. Other
 /// requests and forced ones pass.
-pub(super) fn check_spares(
+pub(super) fn check_drain_keeps_vips_served(
     core: &Core,
     node: &Node,
     request: &OverrideRequest,
@@ -63,28 +63,33 @@ pub(super) fn check_spares(
     if request.force || request.settings == [OverrideSetting::State(AdminState::Ready)] {
         return Ok(());
     }
-    let members = core.roster().expected().map(|record| &*record.name);
+    let members = core
+        .roster()
+        .nodes_expected_to_run()
+        .map(|record| &*record.name);
     let mut drained: Vec<_> = members.chain([&*node.identity.name]).collect();
-    drained.retain(|other| other != name && core.overrides().node(other, now) != AdminState::Ready);
+    drained.retain(|other| {
+        other != name && core.overrides().node_state(other, now) != AdminState::Ready
+    });
     let without: Vec<_> = drained
         .iter()
         .copied()
         .chain([&**name])
         .map(member_id)
         .collect();
-    let spares = core.order(now);
+    let spares = core.node_order(now);
     let refuse = |reason, may_pass| Err(OverrideRefused::Harmful { reason, may_pass });
     for vip in core.vips() {
-        let is_served =
-            core.holder(vip.id(), now).is_some() || spares.would_serve(vip.id(), &[]).is_ok();
-        if is_served && let Err(shortage) = spares.would_serve(vip.id(), &without) {
+        let is_served = core.holder(vip.id(), now).is_some()
+            || spares.check_served_without(vip.id(), &[]).is_ok();
+        if is_served && let Err(shortage) = spares.check_served_without(vip.id(), &without) {
             let drained = list(
                 " and the drained ",
                 drained.iter().map(|node| format!("`{node}`")),
                 ", ",
             );
             let next = spares.next_holder(vip.id(), &without);
-            let next = next.map(|id| format!(" (that is `{}`)", name_of(id, core, node)));
+            let next = next.map(|id| format!(" (that is `{}`)", node_name(id, core, node)));
             let reason = format!(
                 "`{}` would not be served without `{name}`{drained}: {}{}",
                 vip.name(),
@@ -93,7 +98,7 @@ pub(super) fn check_spares(
             );
             return refuse(
                 reason,
-                has_returning_node(core, |other| other != name)
+                has_recently_undrained_node(core, |other| other != name)
                     || spares.has_starting_node(&without)
                     || spares.has_unchecked_node(&without),
             );
@@ -121,14 +126,14 @@ pub(super) fn check_move(
     };
     let id = vip_id(vip);
     let destination = member_id(name);
-    let Err(refusal) = core.order(now).check_move(id, destination) else {
+    let Err(refusal) = core.node_order(now).check_move(id, destination) else {
         return Ok(());
     };
     let reason = match refusal {
-        MoveRefusal::NotEligible if !core.is_present(destination, now) => {
+        MoveRefusal::NotEligible if !core.is_node_running(destination, now) => {
             "it doesn't run".to_owned()
         }
-        MoveRefusal::NotEligible if core.overrides().node(name, now) != AdminState::Ready => {
+        MoveRefusal::NotEligible if core.overrides().node_state(name, now) != AdminState::Ready => {
             format!("an operator has drained it; `chinthe ready --node {name}` ends that")
         }
         MoveRefusal::NotEligible => "it can't hold the VIP now".to_owned(),
@@ -137,33 +142,35 @@ pub(super) fn check_move(
             let faults = describe_faults(&core.faults(id, destination, now), &node.config);
             format!(
                 "it has more faults than `{}`{}",
-                name_of(first, core, node),
+                node_name(first, core, node),
                 list(": ", faults, "; ")
             )
         }
         MoveRefusal::LowerPriority(first) => format!(
             "`{}` would still have a higher priority, by the weights in `track` or as the address owner",
-            name_of(first, core, node)
+            node_name(first, core, node)
         ),
     };
     let advertised = if *name == node.identity.name {
-        core.advertised(id, now)
+        core.own_vip_advertisement(id, now)
     } else {
-        core.members().advertised(destination, id).copied()
+        core.members()
+            .advertised_vip_entry(destination, id)
+            .copied()
     };
     let is_starting =
-        core.is_present(destination, now) && advertised.is_some_and(|vip| vip.starting);
+        core.is_node_running(destination, now) && advertised.is_some_and(|vip| vip.starting);
     Err(OverrideRefused::Harmful {
         reason: format!("`{vip}` can't move to `{name}`: {reason}"),
         may_pass: refusal == MoveRefusal::Unchecked
             || is_starting
-            || has_returning_node(core, |node| node == name),
+            || has_recently_undrained_node(core, |node| node == name),
     })
 }
 
 /// The name of the cluster member `id`. Any id that is not among the other members gives this
 /// node's own name.
-fn name_of<'a>(id: MemberId, core: &'a Core, node: &'a Node) -> &'a str {
+fn node_name<'a>(id: MemberId, core: &'a Core, node: &'a Node) -> &'a str {
     core.members()
         .get(id)
         .map_or(&node.identity.name, |member| member.name())
@@ -172,31 +179,31 @@ fn name_of<'a>(id: MemberId, core: &'a Core, node: &'a Node) -> &'a str {
 /// Whether an operator has ended the drain of a node within the last 20 s, among the nodes whose
 /// names `counts` accepts. Such a node's checks may still have results from the time of its
 /// maintenance.
-fn has_returning_node(core: &Core, counts: impl Fn(&str) -> bool) -> bool {
+fn has_recently_undrained_node(core: &Core, counts: impl Fn(&str) -> bool) -> bool {
     const RETURN_MILLISECONDS: u64 = 20_000;
     core.overrides().iter().any(|(target, entry)| {
         matches!(target, OverrideTarget::Node { node } if counts(node))
             && entry.value == OverrideValue::State(AdminState::Ready)
             && !entry.is_tombstone()
-            && wall_clock().abs_diff(entry.stamp.milliseconds) < RETURN_MILLISECONDS
+            && wall_clock_unix_ms().abs_diff(entry.stamp.milliseconds) < RETURN_MILLISECONDS
     })
 }
 
 /// Builds the override for an operator's `setting`, with this node as its author. Its timestamp is
 /// later than those of all overrides in the core. It expires after `duration`, if there is one.
-pub(super) fn entry(
+pub(super) fn new_override(
     core: &Core,
     node: &Node,
     setting: &OverrideSetting,
     duration: Option<Duration>,
     now: Time,
 ) -> Override {
-    let wall_clock = wall_clock();
+    let wall_clock = wall_clock_unix_ms();
     Override {
         value: setting.into(),
         stamp: core
             .overrides()
-            .stamp(wall_clock, member_id(&node.identity.name)),
+            .next_stamp(wall_clock, member_id(&node.identity.name)),
         expires_unix_ms: duration
             .map(|duration| wall_clock.saturating_add(duration.as_millis() as u64)),
         expires_at: duration.map(|duration| now + duration),
@@ -205,7 +212,11 @@ pub(super) fn entry(
 
 /// Refuses an override whose service, backend, VIP or node doesn't exist. Otherwise a typing error
 /// would be accepted and have no effect.
-fn check_target(core: &Core, node: &Node, target: &OverrideTarget) -> Result<(), OverrideRefused> {
+fn check_target_exists(
+    core: &Core,
+    node: &Node,
+    target: &OverrideTarget,
+) -> Result<(), OverrideRefused> {
     let Node {
         config, identity, ..
     } = node;
@@ -213,30 +224,30 @@ fn check_target(core: &Core, node: &Node, target: &OverrideTarget) -> Result<(),
     match target {
         OverrideTarget::Backend { service, backend } => {
             let Some(found) = services.iter().find(|known| known.name == *service) else {
-                return check_name(
+                return check_name_is_known(
                     "service",
                     service,
                     services.iter().map(|service| &*service.name),
                 );
             };
             let backends = found.backends.iter().map(|backend| &*backend.name);
-            check_name(&format!("backend of `{service}`"), backend, backends)
+            check_name_is_known(&format!("backend of `{service}`"), backend, backends)
         }
         OverrideTarget::Everywhere { backend } => {
             let backends = services.iter().flat_map(|service| &service.backends);
-            check_name("backend", backend, backends.map(|backend| &*backend.name))
+            check_name_is_known("backend", backend, backends.map(|backend| &*backend.name))
         }
         OverrideTarget::Vip { vip } => {
-            check_name("VIP", vip, config.vips.iter().map(|vip| &*vip.name))
+            check_name_is_known("VIP", vip, config.vips.iter().map(|vip| &*vip.name))
         }
         OverrideTarget::Node { node } => {
-            check_name("node", node, core.roster().names().chain([&*identity.name]))
+            check_name_is_known("node", node, core.roster().names().chain([&*identity.name]))
         }
     }
 }
 
-fn check_holder(core: &Core, node: &Node, holder: &str) -> Result<(), OverrideRefused> {
-    check_target(
+fn check_node_can_hold_vips(core: &Core, node: &Node, holder: &str) -> Result<(), OverrideRefused> {
+    check_target_exists(
         core,
         node,
         &OverrideTarget::Node {
@@ -251,7 +262,7 @@ fn check_holder(core: &Core, node: &Node, holder: &str) -> Result<(), OverrideRe
     Ok(())
 }
 
-fn check_name<'n>(
+fn check_name_is_known<'n>(
     kind: &str,
     name: &str,
     known: impl Iterator<Item = &'n str>,
@@ -288,10 +299,11 @@ mod tests {
             settings,
             duration: None,
         };
-        let target = check(&core, &node, &request).map_err(|refusal| refusal.to_string())?;
-        let entry = entry(&core, &node, &request.settings[0], None, Time::ZERO);
+        let target =
+            resolve_target(&core, &node, &request).map_err(|refusal| refusal.to_string())?;
+        let entry = new_override(&core, &node, &request.settings[0], None, Time::ZERO);
         core.handle(chinthe_core::Input::Override { target, entry }, Time::ZERO);
-        Ok(crate::report::snapshot::overrides(
+        Ok(crate::report::snapshot::list_overrides(
             &core,
             &node.identity,
             Time::ZERO,

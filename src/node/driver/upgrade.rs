@@ -19,7 +19,7 @@ use crate::setup::validation::Running;
 use crate::trial::ClientHistory;
 use crate::upgrade::{
     Attempt, Link, Message, NewDaemon, PREPARE_TIMEOUT, Predecessor, Purpose, Replaced, Requester,
-    Sockets, StartReason, failure,
+    Sockets, StartReason, upgrade_failure,
 };
 use chinthe_config::{ErrorReport, Failure, Transport};
 use chinthe_core::{Cause, Input, SavedState, VipId};
@@ -66,7 +66,7 @@ pub(crate) struct Inheritance {
 /// Starts a new daemon process, for an upgrade, a reload, or a trial of the configuration. The
 /// running daemon works as usual meanwhile. If no daemon can be started now, the requester gets the
 /// error.
-pub(super) fn start_attempt(driver: &mut Driver, reason: StartReason) {
+pub(super) fn start_new_daemon(driver: &mut Driver, reason: StartReason) {
     let is_signal = matches!(
         reason,
         StartReason::Replace {
@@ -79,22 +79,22 @@ pub(super) fn start_attempt(driver: &mut Driver, reason: StartReason) {
         // once through the launcher.
         return tracing::warn!("SIGUSR2 has no effect: a new daemon is starting");
     }
-    let thread = driver.check_can_change().and_then(|()| {
-        if driver.services.old_daemons.is_full() {
+    let thread = driver.check_config_may_change().and_then(|()| {
+        if driver.services.old_daemons.has_reached_limit() {
             let hint = "wait until one has ended, at most for `drain_timeout`, or restart chinthe";
             return Err(
                 Failure::new("too many old daemons still have open connections", hint).into(),
             );
         }
-        start_thread(driver, &reason).map_err(|error| failure(&error).into())
+        spawn_upgrade_thread(driver, &reason).map_err(|error| upgrade_failure(&error).into())
     });
     match thread {
         Ok(thread) => driver.upgrade = Some(Attempt::new(reason, thread)),
-        Err(refused) => report_refusal(driver, reason, refused),
+        Err(refused) => report_failed_upgrade(driver, reason, refused),
     }
 }
 
-fn start_thread(
+fn spawn_upgrade_thread(
     driver: &Driver,
     reason: &StartReason,
 ) -> io::Result<std::thread::JoinHandle<Result<NewDaemon, ErrorReport>>> {
@@ -117,7 +117,7 @@ fn start_thread(
             .as_ref()
             .map(|listener| listener.port),
         is_trial: matches!(reason, StartReason::Trial(_)),
-        running: Running::new(&driver.node, Ports::new(), driver.voters()),
+        running: Running::new(&driver.node, Ports::new(), driver.running_voters()),
     };
     let upgrade = matches!(reason, StartReason::Replace { changed: None, .. });
     NewDaemon::start(
@@ -132,9 +132,9 @@ fn start_thread(
 /// Continues a running upgrade, if there is one: passes this daemon's state to the new daemon once
 /// that is ready. Returns `Some` if the new daemon has accepted the state; from then on this daemon
 /// must send nothing to other nodes.
-pub(super) fn continue_attempt(driver: &mut Driver) -> Option<(NewDaemon, StartReason)> {
+pub(super) fn continue_upgrade(driver: &mut Driver) -> Option<(NewDaemon, StartReason)> {
     let mut attempt = driver.upgrade.take()?;
-    match (hand_over(driver, &mut attempt), attempt.reason) {
+    match (try_hand_over_state(driver, &mut attempt), attempt.reason) {
         (Ok(false), reason) => {
             attempt.reason = reason;
             driver.upgrade = Some(attempt);
@@ -144,12 +144,12 @@ pub(super) fn continue_attempt(driver: &mut Driver) -> Option<(NewDaemon, StartR
         (Ok(true), reason) => return Some((attempt.new?, reason)),
         (Err(refused), reason) => {
             // The kill fails only if the launcher is dead, and then this process dies too.
-            let _ = driver.launcher.kill(Role::NewDaemon);
-            report_refusal(driver, reason, refused);
+            let _ = driver.launcher.kill_processes_with_role(Role::NewDaemon);
+            report_failed_upgrade(driver, reason, refused);
         }
     }
     if attempt.reload_again {
-        request_reload();
+        send_sighup_to_self();
     }
     None
 }
@@ -157,7 +157,7 @@ pub(super) fn continue_attempt(driver: &mut Driver) -> Option<(NewDaemon, StartR
 /// Offers this daemon's state to the new daemon when both are ready. Returns true if the new daemon
 /// has accepted the state, or if it was started only to try a configuration and is ready. Returns
 /// false if this has to be called again.
-fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorReport> {
+fn try_hand_over_state(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorReport> {
     let Attempt {
         deadline,
         reload_again,
@@ -171,17 +171,17 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
         }
         StartReason::Trial(_) => None,
     };
-    let Some(new) = attempt.ready_daemon(now)? else {
+    let Some(new) = attempt.poll_ready_daemon(now)? else {
         return Ok(false);
     };
-    driver.check_can_change()?;
-    let reason_to_wait = if driver.health.notify.is_running() {
+    driver.check_config_may_change()?;
+    let reason_to_wait = if driver.health.notify.has_running_commands() {
         Failure::new(
             "a command of `notify` still runs",
             "try again when it has ended",
         )
-    } else if !driver.core.can_save(now) || !driver.guard.supervisor.is_at_rest() {
-        failure(&io::Error::other(
+    } else if !driver.core.can_save(now) || !driver.guard.supervisor.is_guard_up_to_date() {
+        upgrade_failure(&io::Error::other(
             "a VIP is moving, or the guard does not work",
         ))
     } else if is_trial {
@@ -190,12 +190,12 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
         let report = driver.report.save(&driver.core);
         driver.services.update_client_history(now);
         let clients = driver.services.clients.clone();
-        let reloaded = request.map(|(changed, by)| (new.changes(changed).join(", "), by));
+        let reloaded = request.map(|(changed, by)| (new.describe_changes(changed).join(", "), by));
         // Read the clock again. The offer's time limit must not include the time that saving the
         // events took.
         let now = clock::now();
         let core = driver.core.save(now);
-        driver.carry_out_outputs();
+        driver.carry_out_core_outputs();
         let state = State {
             version: VERSION.into(),
             core,
@@ -203,15 +203,15 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
             guard: driver.guard.save(),
             report,
             clients,
-            owed_notify: driver.health.notify.owed().collect(),
+            owed_notify: driver.health.notify.pending_runs().collect(),
             reloaded,
             reload_again,
         };
         // `core.save` has renewed the holds and the fence. Limit the offer to half a hold, so that
         // they can't expire while this daemon waits.
         return Ok(new
-            .offer(&state, now, driver.core.timing().hold() / 2)
-            .map_err(|error| failure(&error))?);
+            .offer_state(&state, now, driver.core.timing().vip_hold_time() / 2)
+            .map_err(|error| upgrade_failure(&error))?);
     };
     if now < deadline {
         Ok(false)
@@ -220,7 +220,7 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
     }
 }
 
-fn report_refusal(driver: &mut Driver, reason: StartReason, refused: ErrorReport) {
+fn report_failed_upgrade(driver: &mut Driver, reason: StartReason, refused: ErrorReport) {
     if driver.upgrade.is_none() {
         driver
             .core
@@ -234,7 +234,11 @@ fn report_refusal(driver: &mut Driver, reason: StartReason, refused: ErrorReport
 
 /// Shuts down the old daemon's work, except its open connections, after the new daemon has accepted
 /// its state. Replies to the operator who has requested the upgrade.
-pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: StartReason) -> Replaced {
+pub(super) fn retire_old_daemon(
+    mut driver: Driver,
+    mut new: NewDaemon,
+    reason: StartReason,
+) -> Replaced {
     driver.admin.pause.send_replace(true);
     driver.services.proxy.set_forwarded(Forwarded::default());
     let reported = driver.services.proxy.counters();
@@ -259,7 +263,7 @@ pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: StartReason
     {
         let outcome = match running {
             Ok(_) => Ok(Reloaded {
-                changed: new.changes(changed),
+                changed: new.describe_changes(changed),
                 config: new.config,
                 ..Reloaded::default()
             }),
@@ -287,7 +291,10 @@ pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: StartReason
 
 /// In a new daemon: waits for the state of the old daemon, and continues that daemon's work. Fails
 /// if the old daemon has cancelled the upgrade and keeps running.
-pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Result<()> {
+pub(super) fn take_over_from_old_daemon(
+    driver: &mut Driver,
+    inheritance: Inheritance,
+) -> io::Result<()> {
     let Inheritance {
         mut link,
         mut sockets,
@@ -304,9 +311,9 @@ pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Re
             break state;
         }
     };
-    driver.launcher.take_over()?;
+    driver.launcher.register_as_running_daemon()?;
     driver.guard.inherit_sockets(&mut sockets);
-    driver.launcher.kill(Role::Guard)?;
+    driver.launcher.kill_processes_with_role(Role::Guard)?;
     let now = clock::now();
     let inputs = driver.network.restore(state.network, now);
     driver.core.restore(&state.core, inputs, now);
@@ -324,9 +331,9 @@ pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Re
             .supervisor
             .next_action(&mut driver.core, clock::now(), clock::now())
     {
-        driver.supervise_guard(action);
+        driver.carry_out_supervisor_action(action);
     }
-    driver.carry_out_outputs();
+    driver.carry_out_core_outputs();
 
     let streams = listeners
         .iter()
@@ -339,15 +346,15 @@ pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Re
     }
     driver
         .services
-        .apply(listeners, &driver.core, &driver.node, clock::now());
+        .apply_config(listeners, &driver.core, &driver.node, clock::now());
     let has_forwarder = driver.services.forwarding.status().is_some();
     if has_forwarder {
         // The old forwarder's nftables rules stay in force until the new forwarder replaces them.
         driver.services.forwarding.inherit_sockets(&mut sockets);
-        driver.launcher.kill(Role::Forwarder)?;
+        driver.launcher.kill_processes_with_role(Role::Forwarder)?;
     }
-    driver.launcher.upgrade()?;
-    driver.launcher.keep_files(files);
+    driver.launcher.request_launcher_upgrade()?;
+    driver.launcher.keep_config_files_for_restart(files);
     if has_forwarder {
         // Start the new forwarder only after the launcher's upgrade, which would close the
         // launcher's channel to it.
@@ -384,12 +391,12 @@ pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Re
         driver.services.old_daemons.close_udp_listeners();
     }
     if state.reload_again {
-        request_reload();
+        send_sighup_to_self();
     }
     Ok(())
 }
 
-fn request_reload() {
+fn send_sighup_to_self() {
     // A process can always send itself a signal.
     let _ = kill_process(getpid(), Signal::HUP);
 }

@@ -106,7 +106,7 @@ impl DecisionLog {
         match output {
             Output::Advertise(advertisement) => self.log_advertisement(advertisement, core),
             Output::Send { to, message } => self.log_message(message, "to", *to, core),
-            Output::Order(vip, order) => self.log_order(vip_name(core, *vip), order),
+            Output::Order(vip, order) => self.log_guard_order(vip_name(core, *vip), order),
             Output::RosterChanged => self.log_roster(core),
             _ => {}
         }
@@ -114,7 +114,7 @@ impl DecisionLog {
 
     /// Logs each change in the ranking of the candidate nodes for a VIP, as `chinthe explain` shows
     /// it.
-    pub(crate) fn log_order_of_nodes(&mut self, status: &Status) {
+    pub(crate) fn log_candidate_ranking(&mut self, status: &Status) {
         for vip in &status.vips {
             for candidate in &vip.candidates {
                 let Some(explanation) = &candidate.explanation else {
@@ -131,7 +131,7 @@ impl DecisionLog {
                 let reason = explanation
                     .reason
                     .replace(|letter: char| letter.is_ascii_digit(), "");
-                if self.has_changed(&topic, &format!("{rank}{reason}")) {
+                if self.update_topic_text(&topic, &format!("{rank}{reason}")) {
                     debug!("{topic}: {rank}: {}", explanation.reason);
                 }
             }
@@ -197,7 +197,7 @@ impl DecisionLog {
         }
     }
 
-    fn log_order(&mut self, vip: &str, order: &VipOrder) {
+    fn log_guard_order(&mut self, vip: &str, order: &VipOrder) {
         let (subject, text) = match order {
             VipOrder::Hold { term, .. } => ("address", format!("hold it in term {term}")),
             VipOrder::Release { drain: true } => {
@@ -248,7 +248,7 @@ impl DecisionLog {
             format!("`{}` {state}", node.name)
         });
         let nodes = nodes.collect::<Vec<_>>().join(", ");
-        let missing = core.roster().missing().count();
+        let missing = core.roster().unseen_configured_nodes().count();
         self.log_change(
             "roster",
             &format!("[{nodes}], and {missing} nodes of the file were never heard"),
@@ -256,14 +256,14 @@ impl DecisionLog {
     }
 
     fn log_change(&mut self, topic: &str, text: &str) {
-        if self.has_changed(topic, text) {
+        if self.update_topic_text(topic, text) {
             debug!("{topic}: {text}");
         }
     }
 
     /// Stores `text` as the latest line about `topic`. Returns whether it differs from the previous
     /// one.
-    fn has_changed(&mut self, topic: &str, text: &str) -> bool {
+    fn update_topic_text(&mut self, topic: &str, text: &str) -> bool {
         let now = clock::now();
         if now >= self.cleans_up_at {
             self.latest.retain(|_, (_, at)| now < *at + MEMORY);

@@ -57,13 +57,13 @@ impl TrackResult<'_> {
     /// The points that this tracked service or check adds to the node's priority, as the status
     /// shows them. `None` if it makes the node ineligible, or if it adds 0 points and unreachable
     /// backends are not the reason.
-    fn to_status(&self) -> Option<status::Contribution> {
+    fn to_status_contribution(&self) -> Option<status::Contribution> {
         let Contribution::Points(points) = self.contribution else {
             return None;
         };
         let Reach { total, lost } = self.reach;
         let mut reach = None;
-        if lost > 0 && self.weight.counts_in_part(self.result) {
+        if lost > 0 && self.weight.is_reduced_by_lost_backends(self.result) {
             let reached = total - lost;
             reach = Some(status::Reach { reached, total });
         }
@@ -93,19 +93,24 @@ impl Explainer<'_> {
     /// Every node that is configured for a VIP, by descending priority.
     pub(super) fn candidates(&self, vip: &config::Vip) -> Vec<status::Candidate> {
         let holder = self.core.holder(vip_id(vip.elected_as()), self.now);
-        let mut views = self.views(vip);
+        let mut views = self.candidate_views(vip);
         views.sort_by_key(|view| {
-            let rank = Rank::advertised(&view.advertised, view.address);
+            let rank = Rank::from_advertisement(&view.advertised, view.address);
             Reverse((Some(view.id) == holder, view.is_eligible(), rank))
         });
         let holder = holder.and_then(|id| views.iter().find(|view| view.id == id));
-        let rank = |view: &CandidateView<'_>| Rank::advertised(&view.advertised, view.address);
+        let rank =
+            |view: &CandidateView<'_>| Rank::from_advertisement(&view.advertised, view.address);
         let best = views
             .iter()
             .filter(|view| view.is_eligible())
             .max_by_key(|view| rank(view));
         let better = best.filter(|best| {
-            holder.is_some_and(|holder| rank(best).compare_merit(rank(holder)).is_gt())
+            holder.is_some_and(|holder| {
+                rank(best)
+                    .compare_without_tie_breakers(rank(holder))
+                    .is_gt()
+            })
         });
         let better = better.map(|view| view.name);
         let mut candidates: Vec<status::Candidate> = views
@@ -117,7 +122,7 @@ impl Explainer<'_> {
                 eligible: view.is_eligible(),
                 in_ring: view.advertised.in_ring && view.state <= MemberState::Suspect,
                 draining_connections: view.advertised.draining_connections,
-                explanation: Some(self.explain(vip, view, place, holder, better)),
+                explanation: Some(self.explain_candidate(vip, view, place, holder, better)),
             })
             .collect();
         candidates
@@ -125,10 +130,10 @@ impl Explainer<'_> {
         candidates
     }
 
-    fn views(&self, vip: &config::Vip) -> Vec<CandidateView<'_>> {
+    fn candidate_views(&self, vip: &config::Vip) -> Vec<CandidateView<'_>> {
         let own = self
             .core
-            .advertised(vip.id, self.now)
+            .own_vip_advertisement(vip.id, self.now)
             .map(|advertised| CandidateView {
                 id: member_id(&self.identity.name),
                 name: &self.identity.name,
@@ -145,7 +150,7 @@ impl Explainer<'_> {
                 state: member.state(self.now),
                 address: member.address(),
                 silent_for: self.now.since(member.last_seen_at()),
-                advertised: *member.advertised(vip.id)?,
+                advertised: *member.advertised_vip_entry(vip.id)?,
                 // A witness doesn't have the priorities and checks of the others.
                 is_comparable: config::hex(&member.advertisement().config) == self.digest
                     && !self.config.cluster.is_witness(&self.identity.name),
@@ -156,7 +161,7 @@ impl Explainer<'_> {
 
     /// Whether the node `id` is missing from the list of voters of this node or of a running
     /// member. Nodes that don't use a majority quorum have no such list, and don't count.
-    fn is_unlisted(&self, id: MemberId) -> bool {
+    fn is_missing_from_voters(&self, id: MemberId) -> bool {
         let others = self
             .core
             .members()
@@ -167,13 +172,15 @@ impl Explainer<'_> {
     }
 
     /// The result of a tracked service or check on the node `id`, as far as this node knows it.
-    fn result(&self, tracked: Tracked, id: MemberId) -> Option<CheckResult> {
+    fn tracked_result_on(&self, tracked: Tracked, id: MemberId) -> Option<CheckResult> {
         let is_own = id == member_id(&self.identity.name);
         match tracked {
             Tracked::Service(service) if is_own => {
                 Some(self.core.service(service)?.is_healthy().into())
             }
-            Tracked::Service(service) => Some(self.core.service(service)?.is_reached_by(id).into()),
+            Tracked::Service(service) => {
+                Some(self.core.service(service)?.has_backend_up_for(id).into())
+            }
             Tracked::Check(check) if is_own => Some(self.core.check_result(check)),
             Tracked::Check(check) => self.check_results.get(&id)?.get(&check).copied(),
         }
@@ -181,32 +188,43 @@ impl Explainer<'_> {
 
     /// How many of a tracked service's backends the node `id` reaches. `None` if `tracked` is a
     /// check.
-    fn reach(&self, tracked: Tracked, id: MemberId) -> Option<Reach> {
+    fn backend_reach_of(&self, tracked: Tracked, id: MemberId) -> Option<Reach> {
         let Tracked::Service(service) = tracked else {
             return None;
         };
-        Some(self.core.reach(self.core.service(service)?, id, self.now))
+        Some(
+            self.core
+                .backend_reach(self.core.service(service)?, id, self.now),
+        )
     }
 
     /// Each service and check that the VIP tracks, with its result on a candidate and its effect on
     /// that candidate's priority. Empty for a witness, and for a node with another configuration.
-    fn tracks<'a>(&self, vip: &'a config::Vip, view: &CandidateView<'_>) -> Vec<TrackResult<'a>> {
+    fn track_results<'a>(
+        &self,
+        vip: &'a config::Vip,
+        view: &CandidateView<'_>,
+    ) -> Vec<TrackResult<'a>> {
         if !view.is_comparable || self.config.cluster.is_witness(view.name) {
             return Vec::new();
         }
         let evaluate = |track: &'a Track| {
-            let result = self.result(track.what, view.id).unwrap_or_default();
+            let result = self
+                .tracked_result_on(track.what, view.id)
+                .unwrap_or_default();
             let weight = Weight {
                 weight: track.weight,
                 reverse: track.reverse,
             };
-            let reach = self.reach(track.what, view.id).unwrap_or_default();
+            let reach = self
+                .backend_reach_of(track.what, view.id)
+                .unwrap_or_default();
             TrackResult {
                 track,
                 weight,
                 result,
                 reach,
-                contribution: weight.apply_in_part(result, reach),
+                contribution: weight.contribution_with_lost_backends(result, reach),
             }
         };
         vip.track.iter().map(evaluate).collect()
@@ -215,7 +233,7 @@ impl Explainer<'_> {
     /// Explains why the node `view` holds the VIP or doesn't, and how its priority adds up. `place`
     /// is its position in the ranking, from 0. `better` names the best node, if that outranks the
     /// holder.
-    fn explain(
+    fn explain_candidate(
         &self,
         vip: &config::Vip,
         view: &CandidateView<'_>,
@@ -233,7 +251,7 @@ impl Explainer<'_> {
             None => {
                 let (reason, delay) = self
                     .core
-                    .reason(vip.id, view.id, self.now)
+                    .placement_reason(vip.id, view.id, self.now)
                     .unwrap_or((Reason::Pending, Duration::ZERO));
                 (
                     reason_text(reason, delay, vip, view, holder, better),
@@ -241,13 +259,13 @@ impl Explainer<'_> {
                 )
             }
         };
-        let takes_over = of_policy.is_some_and(Reason::is_brief);
+        let takes_over = of_policy.is_some_and(Reason::is_transient);
 
         if view.is_eligible() {
             reason += &status::list("; its faults: ", faults, ", ");
         }
         let base_priority = fitness.base_priority;
-        let tracks = self.tracks(vip, view);
+        let tracks = self.track_results(vip, view);
         if of_policy == Some(Reason::OlderFile) {
             // The reason already names the file.
         } else if let Some(newer) = self.node_with_newer_file(view.id) {
@@ -258,7 +276,9 @@ impl Explainer<'_> {
                 self.identity.name
             );
         }
-        let contributions = tracks.iter().filter_map(TrackResult::to_status);
+        let contributions = tracks
+            .iter()
+            .filter_map(TrackResult::to_status_contribution);
         let mut contributions: Vec<_> = contributions.collect();
         let raise =
             (i32::from(view.priority()) - i32::from(base_priority)).saturating_sub(fitness.points);
@@ -271,7 +291,7 @@ impl Explainer<'_> {
         }
         Explanation {
             place,
-            faults: fitness.all_faults(),
+            faults: fitness.total_fault_count(),
             base_priority,
             contributions,
             reason,
@@ -285,7 +305,7 @@ impl Explainer<'_> {
         let own = (member_id(&self.identity.name), &*self.identity.name);
         let members = self.core.members().alive_or_suspect(self.now);
         let mut nodes = members.map(|(id, member)| (id, member.name())).chain([own]);
-        let (_, name) = nodes.find(|(other, _)| self.core.has_older_file(id, *other))?;
+        let (_, name) = nodes.find(|(other, _)| self.core.has_older_config(id, *other))?;
         Some(name)
     }
 
@@ -300,7 +320,7 @@ impl Explainer<'_> {
             MemberState::Alive if self.config.cluster.is_witness(view.name) => {
                 "it is a witness, which votes but holds no VIP".to_owned()
             }
-            MemberState::Alive if !view.is_eligible() && self.is_unlisted(view.id) => {
+            MemberState::Alive if !view.is_eligible() && self.is_missing_from_voters(view.id) => {
                 "it is not in `[cluster.nodes]` of all nodes, and with a majority only those nodes hold a VIP".to_owned()
             }
             MemberState::Alive => self.ineligibility_text(view.advertised.ineligibility?, vip, view),
@@ -315,7 +335,7 @@ impl Explainer<'_> {
     ) -> String {
         let interface = vip.interface.on(view.name).map_or("", String::as_str);
         match cause {
-            Cause::Ineligible => self.unmet_condition(vip, view).unwrap_or_else(|| {
+            Cause::Ineligible => self.describe_unmet_track(vip, view).unwrap_or_else(|| {
                 "it is not ready: it first has to open its ports, check its backends and receive the other nodes' state"
                     .to_owned()
             }),
@@ -366,8 +386,8 @@ impl Explainer<'_> {
 
     /// Describes the first tracked service or check that keeps the node `view` from holding the
     /// VIP. A failure has that effect if the VIP tracks it with weight 0.
-    fn unmet_condition(&self, vip: &config::Vip, view: &CandidateView<'_>) -> Option<String> {
-        let mut tracks = self.tracks(vip, view).into_iter();
+    fn describe_unmet_track(&self, vip: &config::Vip, view: &CandidateView<'_>) -> Option<String> {
+        let mut tracks = self.track_results(vip, view).into_iter();
         let TrackResult { track, result, .. } =
             tracks.find(|tracked| tracked.contribution == Contribution::Ineligible)?;
         let name = &track.name;

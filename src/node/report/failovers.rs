@@ -43,7 +43,7 @@ pub(crate) struct FailoverReport {
     tracing: Option<Tracing>,
     /// Measures the proxy's connects to backends after this node's latest takeover.
     connects: Option<ConnectsAfterTakeover>,
-    /// The core's counter of decisions, [`Core::vip_decisions`], when this report last looked for
+    /// The core's counter of decisions, [`Core::vip_decision_count`], when this report last looked for
     /// new holders. While the counter is unchanged, no VIP has moved.
     reported_decisions: u64,
 }
@@ -114,7 +114,7 @@ impl VipHistory {
 
     /// Logs a change of this node's effective priority for the VIP. Nothing is logged while the
     /// node is starting or is ineligible, because its priority then has no effect.
-    fn report_priority(&mut self, vip: &VipInstance) {
+    fn report_priority_change(&mut self, vip: &VipInstance) {
         if vip.state() == VipState::Initialize {
             return;
         }
@@ -185,7 +185,12 @@ impl FailoverReport {
 
     /// Restores a VIP's holder and the time of its last change of state after an upgrade, so that
     /// the new daemon doesn't log the existing holder as a move.
-    pub(crate) fn restore(&mut self, vip: VipId, state_since: Timestamp, holder: Option<MemberId>) {
+    pub(crate) fn restore_vip_history(
+        &mut self,
+        vip: VipId,
+        state_since: Timestamp,
+        holder: Option<MemberId>,
+    ) {
         if let Some(vip) = self.vips.get_mut(&vip) {
             vip.state_since = state_since;
             vip.holder = holder;
@@ -250,7 +255,7 @@ impl FailoverReport {
 
     /// Reports this node's takeover of a VIP to the log, the metrics and the traces. Call this when
     /// the guard process has sent the first gratuitous ARP or neighbour advertisement for it.
-    pub(crate) fn complete_takeover(
+    pub(crate) fn report_completed_takeover(
         &mut self,
         vip: VipId,
         core: &Core,
@@ -307,9 +312,9 @@ impl FailoverReport {
 
     /// Logs each VIP whose holder, or whose priority on this node, has changed since the last call.
     /// Returns whether any VIP has moved to another node.
-    pub(crate) fn report_decisions(&mut self, core: &Core, now: Time) -> bool {
-        if std::mem::replace(&mut self.reported_decisions, core.vip_decisions())
-            == core.vip_decisions()
+    pub(crate) fn report_moves_and_priorities(&mut self, core: &Core, now: Time) -> bool {
+        if std::mem::replace(&mut self.reported_decisions, core.vip_decision_count())
+            == core.vip_decision_count()
         {
             return false;
         }
@@ -319,7 +324,7 @@ impl FailoverReport {
             let Some(history) = self.vips.get_mut(&vip.id()) else {
                 continue;
             };
-            history.report_priority(vip);
+            history.report_priority_change(vip);
             let holder = core.holder(vip.id(), now);
             let Some((moved, holder)) = history.update_holder(holder, now).zip(holder) else {
                 continue;
@@ -365,7 +370,7 @@ impl FailoverReport {
 
     /// After a takeover by this node, adds the first client connection to the trace, and records in
     /// the metrics how long the first connects to the backends take.
-    pub(crate) fn report_connections(
+    pub(crate) fn report_connections_after_takeover(
         &mut self,
         proxy: &Proxy,
         config: &Config,
@@ -487,7 +492,7 @@ mod tests {
                 .get_sample_count()
         };
         assert_eq!(completed(), 0);
-        report.complete_takeover(vip.id(), &core, &metrics, &proxy, now);
+        report.report_completed_takeover(vip.id(), &core, &metrics, &proxy, now);
         assert_eq!(completed(), 1);
     }
 

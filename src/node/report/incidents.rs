@@ -83,14 +83,14 @@ struct Refused {
 impl Incidents {
     /// The problems that the recorded incidents show for the node as a whole, such as rejected
     /// peers or a refused reload. `peer_at` returns the name of the node at an address.
-    pub(crate) fn problems(
+    pub(crate) fn node_problems(
         &self,
         peer_at: impl Fn(IpAddr) -> Peer,
         traffic: &TrafficWatch,
         now: Time,
     ) -> Vec<Problem> {
         let refused = self
-            .refused(now)
+            .repeatedly_rejected_senders(now)
             .filter_map(|(address, reject)| Problem::of_refused(peer_at(address), reject));
         let drops_copies = self
             .copies_dropped_at
@@ -98,7 +98,7 @@ impl Incidents {
         // A health check without a source port fails like one without a file descriptor.
         let of_checks = self
             .out_of_resources
-            .filter(|_| !traffic.may_lack_ports(now));
+            .filter(|_| !traffic.may_lack_source_ports(now));
         let lacks_resources = of_checks
             .max(traffic.shortage_at)
             .is_some_and(|at| now.since(at) < RECENT);
@@ -124,7 +124,12 @@ impl Incidents {
 
     /// Records that the control loop ran `late` by this duration. By itself that is a problem only
     /// if it exceeds a quarter of `hang_timeout`.
-    pub(crate) fn record_stall(&mut self, late: Duration, hang_timeout: Duration, now: Time) {
+    pub(crate) fn record_control_loop_pause(
+        &mut self,
+        late: Duration,
+        hang_timeout: Duration,
+        now: Time,
+    ) {
         self.resumed_at = Some(now);
         if late > hang_timeout / 4 {
             self.late_at = Some(now);
@@ -144,7 +149,7 @@ impl Incidents {
     }
 
     /// Removes the incidents of VIPs and services that no longer exist.
-    pub(crate) fn retain(&mut self, core: &Core) {
+    pub(crate) fn remove_unconfigured(&mut self, core: &Core) {
         self.foreign_hosts.retain(|id, _| core.vip(*id).is_some());
         self.probed.retain(|id, _| core.vip(*id).is_some());
         self.main_sources
@@ -154,13 +159,13 @@ impl Incidents {
     }
 
     /// Records that a backend of the service has gone from down to up.
-    pub(crate) fn record_rise(&mut self, service: ServiceId, now: Time) {
+    pub(crate) fn record_backend_up(&mut self, service: ServiceId, now: Time) {
         self.risen.insert(service, now);
     }
 
     /// Records that a client was closed because no backend served it: all backends refuse
     /// connections or are full. Ignored for `PROXY_DELAY` after a backend has come up.
-    pub(crate) fn record_turned_away(&mut self, service: ServiceId, now: Time) {
+    pub(crate) fn record_unserved_client(&mut self, service: ServiceId, now: Time) {
         if self
             .risen
             .get(&service)
@@ -171,11 +176,11 @@ impl Incidents {
     }
 
     /// When a client of the service was last closed because no backend served it.
-    pub(crate) fn turned_away_at(&self, service: ServiceId) -> Option<Time> {
+    pub(crate) fn last_unserved_client_at(&self, service: ServiceId) -> Option<Time> {
         self.turned_away.get(&service).copied()
     }
 
-    pub(crate) fn turns_clients_away(&self, service: ServiceId, now: Time) -> bool {
+    pub(crate) fn has_recent_unserved_client(&self, service: ServiceId, now: Time) -> bool {
         self.turned_away
             .get(&service)
             .is_some_and(|at| now.since(*at) < TURNED_AWAY)
@@ -183,19 +188,23 @@ impl Incidents {
 
     /// Records that a service has reached a connection limit. `source` is the client address that
     /// had most of the connections, if there was one.
-    pub(crate) fn record_main_source(&mut self, service: ServiceId, source: Option<Source>) {
+    pub(crate) fn record_top_client_at_limit(
+        &mut self,
+        service: ServiceId,
+        source: Option<Source>,
+    ) {
         self.main_sources.insert(service, source);
     }
 
     /// The client address that had most of the connections when the service last reached a
     /// connection limit.
-    pub(crate) fn main_source(&self, service: ServiceId) -> Option<Source> {
+    pub(crate) fn top_client_at_limit(&self, service: ServiceId) -> Option<Source> {
         self.main_sources.get(&service).copied().flatten()
     }
 
     /// Records a refused datagram, if the reason is one that an operator can fix, such as another
     /// secret or cluster name.
-    pub(crate) fn record_rejected(&mut self, from: SocketAddr, reject: Reject, now: Time) {
+    pub(crate) fn record_rejected_datagram(&mut self, from: SocketAddr, reject: Reject, now: Time) {
         if !matches!(
             reject,
             Reject::Key | Reject::Forged | Reject::Cluster | Reject::Version | Reject::Own
@@ -217,7 +226,7 @@ impl Incidents {
 
     /// The source addresses whose messages this node has been rejecting for at least `REPEATED`,
     /// each with the latest reason.
-    fn refused(&self, now: Time) -> impl Iterator<Item = (IpAddr, Reject)> {
+    fn repeatedly_rejected_senders(&self, now: Time) -> impl Iterator<Item = (IpAddr, Reject)> {
         let recent = self.refused.iter().filter(move |(_, refused)| {
             now.since(refused.last) < RECENT && refused.last.since(refused.since) >= REPEATED
         });
@@ -240,7 +249,7 @@ impl Incidents {
         self.foreign_hosts.insert(vip, (mac, now));
     }
 
-    pub(crate) fn foreign_host(&self, vip: VipId, now: Time) -> Option<Mac> {
+    pub(crate) fn conflicting_host_mac(&self, vip: VipId, now: Time) -> Option<Mac> {
         let (mac, at) = self.foreign_hosts.get(&vip)?;
         // While this node holds the VIP, the foreign machine is reported until it fails to answer a
         // probe.
@@ -249,7 +258,7 @@ impl Incidents {
 
     /// Chooses the VIP to probe now for other machines that use its address. One probe is sent per
     /// second, and the `held` VIPs take turns.
-    pub(crate) fn next_probe(
+    pub(crate) fn next_conflict_probe(
         &mut self,
         held: impl Iterator<Item = VipId>,
         now: Time,
@@ -276,7 +285,7 @@ impl Incidents {
     }
 
     /// Records that this node had no file descriptor or memory left.
-    pub(crate) fn record_shortage(&mut self, now: Time) {
+    pub(crate) fn record_resource_shortage(&mut self, now: Time) {
         self.out_of_resources = Some(now);
     }
 }
@@ -293,24 +302,30 @@ mod tests {
     fn a_peer_is_refused_while_its_messages_arrive_with_another_secret() {
         let peer = "192.0.2.1:7780".parse().unwrap();
         let mut incidents = Incidents::default();
-        incidents.record_rejected(peer, Reject::Key, at(1));
+        incidents.record_rejected_datagram(peer, Reject::Key, at(1));
         assert_eq!(
-            incidents.refused(at(2)).count(),
+            incidents.repeatedly_rejected_senders(at(2)).count(),
             0,
             "one datagram proves nothing"
         );
-        incidents.record_rejected(peer, Reject::Unproven, at(3));
+        incidents.record_rejected_datagram(peer, Reject::Unproven, at(3));
         assert_eq!(
-            incidents.refused(at(3)).count(),
+            incidents.repeatedly_rejected_senders(at(3)).count(),
             0,
             "a first contact is no refusal"
         );
-        incidents.record_rejected(peer, Reject::Key, at(4));
+        incidents.record_rejected_datagram(peer, Reject::Key, at(4));
         assert_eq!(
-            incidents.refused(at(4)).collect::<Vec<_>>(),
+            incidents
+                .repeatedly_rejected_senders(at(4))
+                .collect::<Vec<_>>(),
             [(peer.ip(), Reject::Key)]
         );
-        assert_eq!(incidents.refused(at(14)).count(), 0, "it has stopped");
+        assert_eq!(
+            incidents.repeatedly_rejected_senders(at(14)).count(),
+            0,
+            "it has stopped"
+        );
     }
 
     #[test]
@@ -318,10 +333,13 @@ mod tests {
         let mut incidents = Incidents::default();
         for host in 0..=u8::MAX {
             let from = SocketAddr::from(([192, 0, 2, host], 7780));
-            incidents.record_rejected(from, Reject::Cluster, at(1));
-            incidents.record_rejected(from, Reject::Cluster, at(4));
+            incidents.record_rejected_datagram(from, Reject::Cluster, at(1));
+            incidents.record_rejected_datagram(from, Reject::Cluster, at(4));
         }
-        assert_eq!(incidents.refused(at(4)).count(), MAX_REFUSED);
+        assert_eq!(
+            incidents.repeatedly_rejected_senders(at(4)).count(),
+            MAX_REFUSED
+        );
     }
 
     #[test]
@@ -330,7 +348,7 @@ mod tests {
         let mac = Mac([2; 6]);
         let mut incidents = Incidents::default();
         let probed: Vec<_> = (1..=4)
-            .map(|second| incidents.next_probe(vips.into_iter(), at(second)))
+            .map(|second| incidents.next_conflict_probe(vips.into_iter(), at(second)))
             .collect();
         assert_eq!(
             probed,
@@ -342,17 +360,17 @@ mod tests {
             ]
         );
         assert_eq!(
-            incidents.next_probe(vips.into_iter(), at(4)),
+            incidents.next_conflict_probe(vips.into_iter(), at(4)),
             None,
             "one question per second"
         );
         incidents.record_foreign_host(VipId(1), mac, at(4));
-        incidents.next_probe(vips.into_iter(), at(5));
-        assert_eq!(incidents.foreign_host(VipId(1), at(30)), Some(mac));
-        incidents.next_probe(vips.into_iter(), at(31));
-        incidents.next_probe(vips.into_iter(), at(32));
+        incidents.next_conflict_probe(vips.into_iter(), at(5));
+        assert_eq!(incidents.conflicting_host_mac(VipId(1), at(30)), Some(mac));
+        incidents.next_conflict_probe(vips.into_iter(), at(31));
+        incidents.next_conflict_probe(vips.into_iter(), at(32));
         assert_eq!(
-            incidents.foreign_host(VipId(1), at(32)),
+            incidents.conflicting_host_mac(VipId(1), at(32)),
             None,
             "it has not answered the last question"
         );
@@ -374,10 +392,10 @@ mod tests {
     fn a_client_that_was_closed_just_before_a_backend_returned_does_not_prolong_the_problem() {
         let service = ServiceId(1);
         let mut incidents = Incidents::default();
-        incidents.record_rise(service, at(1));
+        incidents.record_backend_up(service, at(1));
         let counts = [1, 2].map(|second| {
-            incidents.record_turned_away(service, at(second));
-            incidents.turns_clients_away(service, at(second))
+            incidents.record_unserved_client(service, at(second));
+            incidents.has_recent_unserved_client(service, at(second))
         });
         assert_eq!(counts, [false, true]);
     }
@@ -395,7 +413,7 @@ mod tests {
                 at(second),
             );
             incidents
-                .problems(|_| unreachable!(), &traffic, at(second))
+                .node_problems(|_| unreachable!(), &traffic, at(second))
                 .len()
         });
         assert_eq!(counts, [0, 1, 1, 0]);

@@ -32,7 +32,7 @@ use self::snapshot::{Snapshot, VipFacts};
 use self::systemd::Systemd;
 use self::throttle::Throttle;
 use self::timeline::Timeline;
-use crate::cluster::gossip_keys::wall_clock;
+use crate::cluster::gossip_keys::wall_clock_unix_ms;
 use crate::cluster::state::ClusterState;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::services::Services;
@@ -112,7 +112,7 @@ impl Reporter {
     /// Restores the reporter's state after an upgrade. The core must have been restored first.
     pub(crate) fn restore(&mut self, saved: SavedReport, core: &Core, now: Time) {
         self.started_at = saved.started_at;
-        self.events.inherit(saved.events);
+        self.events.inherit_events(saved.events);
         self.metrics.set_down(|id| {
             core.backend(id)
                 .is_some_and(|(_, one)| one.verdict() == Verdict::Down)
@@ -122,7 +122,8 @@ impl Reporter {
             self.failovers.restore_holder_since(vip, since);
         }
         for (vip, since) in saved.changed_at {
-            self.failovers.restore(vip, since, core.holder(vip, now));
+            self.failovers
+                .restore_vip_history(vip, since, core.holder(vip, now));
         }
     }
 
@@ -136,19 +137,23 @@ impl Reporter {
         is_stopping: bool,
     ) {
         let now = clock::now();
-        if self.failovers.report_decisions(core, now) {
-            self.status.request(None);
+        if self.failovers.report_moves_and_priorities(core, now) {
+            self.status.request_snapshot(None);
         }
-        self.failovers
-            .report_connections(&services.proxy, &node.config, &self.metrics, now);
+        self.failovers.report_connections_after_takeover(
+            &services.proxy,
+            &node.config,
+            &self.metrics,
+            now,
+        );
         self.status
             .report_readiness(core, &node.identity.name, is_stopping);
-        self.status.report_members(core, &self.metrics, now);
+        self.status.report_member_changes(core, &self.metrics, now);
     }
 
     /// Publishes a snapshot of the control loop's state, from which other threads build the status.
     #[expect(clippy::too_many_arguments, reason = "the snapshot is of all parts")]
-    pub(crate) fn publish(
+    pub(crate) fn publish_snapshot(
         &mut self,
         core: &Core,
         node: &Node,
@@ -171,11 +176,11 @@ impl Reporter {
         let facts = |id| VipFacts {
             since: self.failovers.state_since(id),
             holder_since: self.failovers.holder_since(id),
-            is_present: guard.supervisor.is_present(id),
-            knows_subnet: guard.knows_subnet(id),
+            is_present: guard.supervisor.has_addresses_of(id),
+            knows_subnet: guard.has_route_to_subnet(id),
             foreign_address: guard.foreign_address(id).map(str::to_owned),
         };
-        let main_source = |service| self.incidents.main_source(service);
+        let main_source = |service| self.incidents.top_client_at_limit(service);
         let problems = services
             .problems(core, main_source, now)
             .chain(guard.problems(core));
@@ -251,15 +256,15 @@ impl Reporter {
         }
     }
 
-    pub(crate) fn count_messages(&self, channel: seal::Channel, direction: &str, count: u64) {
+    pub(crate) fn count_peer_messages(&self, channel: seal::Channel, direction: &str, count: u64) {
         self.metrics
             .counters
             .peer_messages
-            .with([metric_label(channel), direction])
+            .with([channel_metric_label(channel), direction])
             .inc_by(count);
     }
 
-    pub(crate) fn report_rejected(
+    pub(crate) fn report_rejected_message(
         &mut self,
         channel: seal::Channel,
         reason: seal::Reject,
@@ -269,9 +274,10 @@ impl Reporter {
         if let Some(from) = from
             && channel != seal::Channel::Beacon
         {
-            self.incidents.record_rejected(from, reason, clock::now());
+            self.incidents
+                .record_rejected_datagram(from, reason, clock::now());
         }
-        let labels = [metric_label(channel), reason.as_str()];
+        let labels = [channel_metric_label(channel), reason.as_str()];
         let rejected = self.metrics.counters.peer_messages_rejected.with(labels);
         rejected.inc();
         // The beacons of another cluster never end, and would crowd out all other events. The first
@@ -287,7 +293,7 @@ impl Reporter {
         }
         let channel = channel.as_str();
         let reason = reason.as_str();
-        if let Some(suppressed) = self.throttle.admit(channel, reason, clock::now()) {
+        if let Some(suppressed) = self.throttle.admit_log_line(channel, reason, clock::now()) {
             let from = from.map(|from| from.ip().to_string());
             Event::PeerRefused {
                 channel,
@@ -299,12 +305,17 @@ impl Reporter {
         }
     }
 
-    pub(crate) fn report_verdict(&mut self, id: BackendId, change: VerdictChange, core: &Core) {
+    pub(crate) fn report_backend_health_change(
+        &mut self,
+        id: BackendId,
+        change: VerdictChange,
+        core: &Core,
+    ) {
         let Some((service, backend)) = core.backend(id) else {
             return;
         };
         if (change.from, change.to) == (Verdict::Down, Verdict::Up) {
-            self.incidents.record_rise(service.id(), clock::now());
+            self.incidents.record_backend_up(service.id(), clock::now());
         }
         let failure = backend.failure();
         let service = service.name();
@@ -343,12 +354,12 @@ impl Reporter {
     /// Records in the metrics how long an operator's override (such as a drain) that was set on
     /// another node took to arrive by gossip. Skipped while this node starts, because it then
     /// receives old overrides.
-    pub(crate) fn measure_convergence(&self, entry: Override, core: &Core, node: &Node) {
+    pub(crate) fn measure_override_propagation(&self, entry: Override, core: &Core, node: &Node) {
         if entry.stamp.writer != member_id(&node.identity.name)
             && !entry.is_tombstone()
             && core.is_ready()
         {
-            let age = wall_clock().saturating_sub(entry.stamp.milliseconds);
+            let age = wall_clock_unix_ms().saturating_sub(entry.stamp.milliseconds);
             self.metrics
                 .counters
                 .gossip_convergence
@@ -357,7 +368,7 @@ impl Reporter {
         }
     }
 
-    pub(crate) fn report_conflict(&mut self, id: VipId, by: Claimant, core: &Core) {
+    pub(crate) fn report_vip_conflict(&mut self, id: VipId, by: Claimant, core: &Core) {
         let Some((vip, state)) = core.vip(id).map(|vip| (vip.name(), vip.state())) else {
             return;
         };
@@ -392,7 +403,10 @@ impl Reporter {
             .vip_conflicts
             .with([vip, source])
             .inc();
-        if let Some(suppressed) = self.throttle.admit("conflict", source, clock::now()) {
+        if let Some(suppressed) = self
+            .throttle
+            .admit_log_line("conflict", source, clock::now())
+        {
             Event::VipConflict {
                 vip,
                 source,
@@ -420,7 +434,8 @@ impl Reporter {
                 let Some((service, backend)) = core.backend(backend) else {
                     return;
                 };
-                if let Some(suppressed) = self.throttle.admit("no_port", "", clock::now()) {
+                if let Some(suppressed) = self.throttle.admit_log_line("no_port", "", clock::now())
+                {
                     Event::BackendNoLocalPort {
                         service: service.name(),
                         backend: backend.name(),
@@ -440,20 +455,22 @@ impl Reporter {
                 // Record the incident only if a backend passes its health checks. Otherwise the
                 // failing checks are already reported as the problem.
                 let passes = |backend: &Backend| {
-                    backend.admin() == AdminState::Ready
+                    backend.admin_state() == AdminState::Ready
                         && backend.verdict() == Verdict::Up
-                        && !backend.keeps_failing()
+                        && !backend.fails_checks_and_clients()
                 };
                 if core
                     .service(service)
                     .is_some_and(|service| service.backends().iter().any(passes))
                 {
-                    self.incidents.record_turned_away(service, clock::now());
+                    self.incidents.record_unserved_client(service, clock::now());
                 }
                 let Some(service) = core.service(service).map(Service::name) else {
                     return;
                 };
-                if let Some(suppressed) = self.throttle.admit("no_backend", "", clock::now()) {
+                if let Some(suppressed) =
+                    self.throttle.admit_log_line("no_backend", "", clock::now())
+                {
                     Event::ServiceNoBackend {
                         service,
                         suppressed,
@@ -468,7 +485,11 @@ impl Reporter {
                 let Some(service) = core.service(id).map(Service::name) else {
                     return;
                 };
-                if self.throttle.admit("full", "", clock::now()).is_some() {
+                if self
+                    .throttle
+                    .admit_log_line("full", "", clock::now())
+                    .is_some()
+                {
                     let source = main_source.map(|source| source.to_string());
                     Event::ServiceFull {
                         service,
@@ -476,7 +497,7 @@ impl Reporter {
                     }
                     .emit();
                 }
-                self.incidents.record_main_source(id, main_source);
+                self.incidents.record_top_client_at_limit(id, main_source);
             }
             ProxyReport::SourceLimit { service, source } => {
                 let Some(service) = core.service(service).map(Service::name) else {
@@ -484,7 +505,7 @@ impl Reporter {
                 };
                 if self
                     .throttle
-                    .admit("source_limit", "", clock::now())
+                    .admit_log_line("source_limit", "", clock::now())
                     .is_some()
                 {
                     Event::ServiceSourceLimit {
@@ -508,10 +529,13 @@ impl Reporter {
             "a connection to the backend has failed; the client is retried if it has attempts left"
         );
         // Ignore connections that began before the backend went into maintenance.
-        if backend.admin() == AdminState::Maint {
+        if backend.admin_state() == AdminState::Maint {
             return;
         }
-        if let Some(suppressed) = self.throttle.admit("connect", reason, clock::now()) {
+        if let Some(suppressed) = self
+            .throttle
+            .admit_log_line("connect", reason, clock::now())
+        {
             let service = service.name();
             let backend = backend.name();
             Event::BackendConnectFailed {
@@ -527,7 +551,7 @@ impl Reporter {
 
 /// The value of the metrics' label `channel` for a message between nodes. Messages from a node's
 /// guard process count as advertisements.
-fn metric_label(channel: seal::Channel) -> &'static str {
+fn channel_metric_label(channel: seal::Channel) -> &'static str {
     if channel == seal::Channel::Guard {
         seal::Channel::Advertisement.as_str()
     } else {

@@ -61,49 +61,56 @@ impl Observer {
 
     /// The latest snapshot of the control loop's state. `None` only before the admin server accepts
     /// clients.
-    pub(crate) fn snapshot(&self) -> Option<Arc<Snapshot>> {
+    pub(crate) fn latest_snapshot(&self) -> Option<Arc<Snapshot>> {
         self.snapshots.borrow().clone()
     }
 
-    fn counters(&self) -> Counters {
+    fn proxy_counters(&self) -> Counters {
         self.proxy
             .upgrade()
             .map(|proxy| proxy.counters())
             .unwrap_or_default()
     }
 
-    pub(crate) fn status(&self, snapshot: &Snapshot) -> Status {
-        let counters = self.counters();
-        let own = self.own_problems(snapshot, &counters);
-        snapshot.status(&counters, &own, clock::now())
+    pub(crate) fn build_status(&self, snapshot: &Snapshot) -> Status {
+        let counters = self.proxy_counters();
+        let own = self.update_own_problems(snapshot, &counters);
+        snapshot.build_status(&counters, &own, clock::now())
     }
 
-    pub(crate) fn summary(&self, snapshot: &Snapshot) -> Summary {
-        let own = self.own_problems(snapshot, &self.counters());
-        snapshot.summary(snapshot.all_problems(&own, clock::now()))
+    pub(crate) fn build_summary(&self, snapshot: &Snapshot) -> Summary {
+        let own = self.update_own_problems(snapshot, &self.proxy_counters());
+        snapshot.build_summary(snapshot.all_problems(&own, clock::now()))
     }
 
     /// Searches the snapshot for the problems that this node sees itself, and updates their
     /// history. Returns those that have lasted long enough to be reported.
-    fn own_problems(&self, snapshot: &Snapshot, counters: &Counters) -> Vec<Problem> {
+    fn update_own_problems(&self, snapshot: &Snapshot, counters: &Counters) -> Vec<Problem> {
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         history.traffic.update(counters, snapshot.now);
         history
             .traffic
-            .forget_unused(&snapshot.core, &snapshot.node.config);
-        history.knows_cluster = history.knows_cluster || problems::knows_cluster(snapshot);
+            .reset_stale_unanswered_counts(&snapshot.core, &snapshot.node.config);
+        history.knows_cluster =
+            history.knows_cluster || problems::can_judge_cluster_health(snapshot);
         let mut found = Vec::new();
         if !history.knows_cluster {
             found.push(Problem::NodeStarting {});
         }
-        found.extend(problems::find(snapshot, &history.traffic, counters));
-        history.problems.update(found, snapshot.now)
+        found.extend(problems::find_problems(
+            snapshot,
+            &history.traffic,
+            counters,
+        ));
+        history
+            .problems
+            .update_and_keep_lasting(found, snapshot.now)
     }
 
     /// Runs until the control loop ends: searches each new snapshot for problems, logs them, and
     /// sends a summary of the status to `summaries`. `publish` gets the gossip keys and values for
     /// this node's problems and connection counts, whenever they change.
-    pub(crate) async fn report(
+    pub(crate) async fn run_problem_reporting(
         &self,
         summaries: watch::Sender<Summary>,
         publish: impl Fn(Vec<(String, String)>),
@@ -115,19 +122,29 @@ impl Observer {
         let mut decisions = DecisionLog::default();
         let mut published = Vec::new();
         while snapshots.changed().await.is_ok() {
-            if let Some(snapshot) = self.snapshot() {
-                let counters = self.counters();
-                let own = self.own_problems(&snapshot, &counters);
-                summaries.send_replace(snapshot.summary(snapshot.all_problems(&own, snapshot.now)));
+            if let Some(snapshot) = self.latest_snapshot() {
+                let counters = self.proxy_counters();
+                let own = self.update_own_problems(&snapshot, &counters);
+                summaries.send_replace(
+                    snapshot.build_summary(snapshot.all_problems(&own, snapshot.now)),
+                );
                 if DecisionLog::is_enabled() {
-                    decisions.log_order_of_nodes(&snapshot.status(&counters, &own, snapshot.now));
+                    decisions.log_candidate_ranking(&snapshot.build_status(
+                        &counters,
+                        &own,
+                        snapshot.now,
+                    ));
                 }
                 if !snapshot.is_stopping {
-                    logged = log_changes(&own, &snapshot.node.identity.name, logged);
-                    down = emit_address_events(&own, &snapshot.core, down);
+                    logged = log_problem_changes(&own, &snapshot.node.identity.name, logged);
+                    down = emit_backend_address_events(&own, &snapshot.core, down);
                 }
-                let values: Vec<_> = gossip_keys::problem_values(&own)
-                    .chain(connections.values(&counters, &snapshot.local_connections, snapshot.now))
+                let values: Vec<_> = gossip_keys::problem_gossip_values(&own)
+                    .chain(connections.gossip_values(
+                        &counters,
+                        &snapshot.local_connections,
+                        snapshot.now,
+                    ))
                     .collect();
                 if values != published {
                     published.clone_from(&values);
@@ -145,7 +162,7 @@ type Messages = BTreeMap<(ProblemKind, Subject), String>;
 
 /// Logs each problem that is not in `before`, with its hint, and each one in `before` that has
 /// ended. Returns the messages of the current problems, which are `before` in the next call.
-fn log_changes(problems: &[Problem], node: &str, mut before: Messages) -> Messages {
+fn log_problem_changes(problems: &[Problem], node: &str, mut before: Messages) -> Messages {
     // Problems of these kinds are not logged here, because their beginning and end have log events
     // of their own.
     let has_events = |kind| {
@@ -187,7 +204,11 @@ type Addresses = BTreeSet<(BackendName, SocketAddr)>;
 /// For backends with a host name, emits an event for each resolved address that has gone down, and
 /// for each one that is up again. `before` has the addresses that were down at the last call.
 /// Returns those that are down now.
-fn emit_address_events(problems: &[Problem], core: &Core, mut before: Addresses) -> Addresses {
+fn emit_backend_address_events(
+    problems: &[Problem],
+    core: &Core,
+    mut before: Addresses,
+) -> Addresses {
     let mut down = Addresses::new();
     for problem in problems {
         if let Problem::BackendDown {

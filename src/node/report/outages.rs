@@ -14,7 +14,7 @@ use chinthe_wire::service_id;
 
 /// Determines the outages of the services and VIPs, and stores them in `status`. `problems` has
 /// each problem with the name of the node that reports it.
-pub(super) fn judge(status: &mut Status, config: &Config, problems: &[(&str, &Problem)]) {
+pub(super) fn set_outages(status: &mut Status, config: &Config, problems: &[(&str, &Problem)]) {
     if problems.is_empty() {
         return;
     }
@@ -44,10 +44,10 @@ pub(super) fn judge(status: &mut Status, config: &Config, problems: &[(&str, &Pr
             continue;
         };
         vip.is_vacant = is_vacant(vip, problems);
-        vip.outages = of_programs(configured, config, vip, problems);
+        vip.outages = local_program_outages(configured, config, vip, problems);
         for &(id, name) in &services {
             if configured.services.contains(&id)
-                && let Some(outage) = of_service_at(vip, name, problems_of(name))
+                && let Some(outage) = service_outage_at_vip(vip, name, problems_of(name))
             {
                 vip.service_outages.insert(name.clone(), outage);
             }
@@ -62,7 +62,7 @@ pub(super) fn judge(status: &mut Status, config: &Config, problems: &[(&str, &Pr
                 .copied()
         } else {
             // A service at no VIP gets clients on every node.
-            at_vips(name, &[], |_| true, problems_of(name))
+            find_outage_at_vips(name, &[], |_| true, problems_of(name))
         };
     }
 }
@@ -77,16 +77,16 @@ fn is_vacant(vip: &Vip, problems: &[(&str, &Problem)]) -> bool {
         })
 }
 
-fn of_service_at(vip: &Vip, name: &str, problems: &[(&str, &Problem)]) -> Option<Outage> {
+fn service_outage_at_vip(vip: &Vip, name: &str, problems: &[(&str, &Problem)]) -> Option<Outage> {
     if vip.holder.is_none() {
         return vip.is_vacant.then_some(Outage::NoHolder);
     }
-    at_vips(name, &[vip], |node| vip.share_of(node) > 0.0, problems)
+    find_outage_at_vips(name, &[vip], |node| vip.share_of(node) > 0.0, problems)
 }
 
 /// The outages of the programs that serve a VIP's clients directly on the nodes, without the proxy,
 /// by the name of their port or check. The result is for [`Vip::outages`].
-fn of_programs(
+fn local_program_outages(
     configured: &config::Vip,
     config: &Config,
     vip: &Vip,
@@ -98,7 +98,7 @@ fn of_programs(
     let of_port = |port: &u16| {
         let name = local_port_name(*port);
         let gets_clients = |node: &str| vip.share_of(node) > 0.0;
-        let mut outage = at_vips(&name, &[vip], gets_clients, problems);
+        let mut outage = find_outage_at_vips(&name, &[vip], gets_clients, problems);
         if outage.is_none() && lacks_listener(vip, *port, problems) {
             outage = Some(Outage::NoListener);
         }
@@ -155,7 +155,7 @@ fn lacks_listener(vip: &Vip, port: u16, problems: &[(&str, &Problem)]) -> bool {
 ///
 /// A problem is an outage only on a node for which `gets_clients` is true. On other nodes it only
 /// reduces redundancy.
-fn at_vips(
+fn find_outage_at_vips(
     name: &str,
     vips: &[&Vip],
     gets_clients: impl Fn(&str) -> bool,
@@ -203,7 +203,10 @@ fn at_vips(
     }
     let mut outages: BTreeSet<_> = of_nodes.collect();
     for ((_, outage), checks) in &failed {
-        if vips.iter().any(|vip| is_closed(vip, checks)) {
+        if vips
+            .iter()
+            .any(|vip| is_port_closed_on_serving_nodes(vip, checks))
+        {
             outages.insert(*outage);
         }
     }
@@ -213,7 +216,7 @@ fn at_vips(
 /// Whether a port is closed on all nodes that serve a VIP. `failed` has the port's failed path
 /// checks (test connections along the clients' path), each with the node that runs it. On the
 /// holder, the port counts as closed only if the checks of all checking nodes fail.
-fn is_closed(vip: &Vip, failed: &BTreeSet<(&str, &CheckedPath)>) -> bool {
+fn is_port_closed_on_serving_nodes(vip: &Vip, failed: &BTreeSet<(&str, &CheckedPath)>) -> bool {
     let fails_by_router = failed
         .iter()
         .any(|(_, path)| matches!(path, CheckedPath::Router { .. }));

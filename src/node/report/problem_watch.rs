@@ -15,7 +15,11 @@ impl ProblemWatch {
     /// Records the problems that were `found` now, and returns those that have lasted for the
     /// minimum time of their kind. While the node is starting, it returns only `NodeStarting` and
     /// missing listeners, which keep the start from finishing.
-    pub(crate) fn update(&mut self, mut found: Vec<Problem>, now: Time) -> Vec<Problem> {
+    pub(crate) fn update_and_keep_lasting(
+        &mut self,
+        mut found: Vec<Problem>,
+        now: Time,
+    ) -> Vec<Problem> {
         let is_starting = found.contains(&Problem::NodeStarting {});
         let before = std::mem::take(&mut self.0);
         found.retain(|problem| {
@@ -37,7 +41,7 @@ impl ProblemWatch {
 /// Merges the problems of this `node` (`own`) with those that `others` report, into the list that
 /// the status shows. A problem that several nodes have appears once, with their names. Causes come
 /// before their consequences. `has_port` returns whether the named VIP serves clients at a port.
-pub(crate) fn merge(
+pub(crate) fn merge_cluster_problems(
     node: &str,
     own: &[Problem],
     others: &[(&str, &Problem)],
@@ -134,11 +138,26 @@ mod tests {
     fn a_problem_is_reported_after_it_has_lasted() {
         let mut watch = ProblemWatch::default();
         let missing = Problem::MemberMissing { peer: peer("ha2") };
-        assert_eq!(watch.update(vec![missing.clone()], at(1)), []);
-        assert_eq!(watch.update(vec![missing.clone()], at(5)), []);
-        assert_eq!(watch.update(vec![missing.clone()], at(6)).len(), 1);
-        assert_eq!(watch.update(vec![], at(7)), []);
-        assert_eq!(watch.update(vec![missing], at(8)), [], "it has begun again");
+        assert_eq!(
+            watch.update_and_keep_lasting(vec![missing.clone()], at(1)),
+            []
+        );
+        assert_eq!(
+            watch.update_and_keep_lasting(vec![missing.clone()], at(5)),
+            []
+        );
+        assert_eq!(
+            watch
+                .update_and_keep_lasting(vec![missing.clone()], at(6))
+                .len(),
+            1
+        );
+        assert_eq!(watch.update_and_keep_lasting(vec![], at(7)), []);
+        assert_eq!(
+            watch.update_and_keep_lasting(vec![missing], at(8)),
+            [],
+            "it has begun again"
+        );
     }
 
     #[test]
@@ -151,11 +170,11 @@ mod tests {
             is_address_answered: false,
         };
         assert_eq!(
-            watch.update(vec![starting.clone(), vacant.clone()], at(1)),
+            watch.update_and_keep_lasting(vec![starting.clone(), vacant.clone()], at(1)),
             [starting]
         );
         assert_eq!(
-            watch.update(vec![vacant.clone()], at(2)),
+            watch.update_and_keep_lasting(vec![vacant.clone()], at(2)),
             [vacant],
             "it has lasted since the start"
         );
@@ -171,7 +190,12 @@ mod tests {
             ("ha4", &lost("ha9")),
         ];
         assert_eq!(
-            messages(merge("ha3", &[fails(1)], &others, |_, _| true)),
+            messages(merge_cluster_problems(
+                "ha3",
+                &[fails(1)],
+                &others,
+                |_, _| true
+            )),
             [
                 "`ha9` is unreachable (seen from `ha2`, `ha4`)",
                 "check `disk` fails on `ha1`: exit status 1 (the same on `ha2`, `ha3`)",
@@ -196,7 +220,7 @@ mod tests {
             lost("ha3"),
             down(),
         ];
-        let merged = merge(
+        let merged = merge_cluster_problems(
             "ha1",
             &own,
             &[("ha2", &unserved(Unusable::FailedCheck))],
@@ -214,7 +238,9 @@ mod tests {
     fn the_problems_of_other_nodes_are_added_with_their_names() {
         let others = [("ha2", &down()), ("ha2", &fails(1)), ("ha2", &lost("ha3"))];
         assert_eq!(
-            messages(merge("ha1", &[down()], &others, |_, _| true)),
+            messages(merge_cluster_problems("ha1", &[down()], &others, |_, _| {
+                true
+            })),
             [
                 "`ha3` is unreachable (seen from `ha2`)",
                 "check `disk` fails on `ha2`: exit status 1",

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::snapshot::{Snapshot, other_role};
+use super::snapshot::{Snapshot, other_role_failure};
 use super::traffic::TrafficWatch;
-use crate::cluster::gossip_keys::{milliseconds_ahead, wall_clock};
+use crate::cluster::gossip_keys::{member_clock_offset_ms, wall_clock_unix_ms};
 use crate::cluster::roster;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_config::{self as config, CheckKind};
@@ -32,7 +32,7 @@ const MARGIN: Duration = Duration::from_secs(1);
 
 /// Whether the node has run long enough to judge the cluster's health. Until then the status says
 /// that the node is starting.
-pub(crate) fn knows_cluster(snapshot: &Snapshot) -> bool {
+pub(crate) fn can_judge_cluster_health(snapshot: &Snapshot) -> bool {
     let Snapshot { core, now, .. } = snapshot;
     let since_start = now.since(snapshot.started_at);
     // An expected node is reported as missing only after a delay. Until then the status must not
@@ -47,7 +47,7 @@ pub(crate) fn knows_cluster(snapshot: &Snapshot) -> bool {
 }
 
 /// All problems that this node sees, the most urgent first.
-pub(crate) fn find(
+pub(crate) fn find_problems(
     snapshot: &Snapshot,
     traffic: &TrafficWatch,
     counters: &Counters,
@@ -59,20 +59,23 @@ pub(crate) fn find(
         counters,
         found: snapshot.problems.clone(),
     };
-    search.in_node();
-    search.in_members();
-    search.in_spares();
-    search.in_options();
+    search.find_node_problems();
+    search.find_member_problems();
+    search.find_redundancy_problems();
+    search.find_unknown_node_names();
     config
         .checks
         .iter()
-        .for_each(|check| search.in_check(check));
-    config.vips.iter().for_each(|vip| search.in_vip(vip));
+        .for_each(|check| search.find_check_problems(check));
+    config
+        .vips
+        .iter()
+        .for_each(|vip| search.find_vip_problems(vip));
     config
         .services
         .iter()
-        .for_each(|service| search.in_service(service));
-    search.in_vip_addresses();
+        .for_each(|service| search.find_service_problems(service));
+    search.find_vip_addresses_without_listener();
     search.found.sort_by_key(Problem::kind);
     search.found
 }
@@ -85,16 +88,16 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    fn in_node(&mut self) {
+    fn find_node_problems(&mut self) {
         let Self {
             snapshot, found, ..
         } = self;
         let config = &snapshot.node.config;
-        let peer_at = |address| roster::peer_at(snapshot.core.roster(), address);
+        let peer_at = |address| roster::peer_at_address(snapshot.core.roster(), address);
         found.extend(
             snapshot
                 .incidents
-                .problems(peer_at, self.traffic, snapshot.now),
+                .node_problems(peer_at, self.traffic, snapshot.now),
         );
         for peer in snapshot.missing_nodes() {
             let missing = Problem::MemberMissing { peer };
@@ -112,7 +115,7 @@ impl Search<'_> {
         }
         if !snapshot.is_ready() {
             let unmet = snapshot
-                .conditions()
+                .readiness_conditions()
                 .into_iter()
                 .filter(|_| !snapshot.is_stopping)
                 .filter_map(|(name, met)| (!met).then_some(name));
@@ -121,7 +124,7 @@ impl Search<'_> {
             });
         }
         if let Some(majority) = snapshot
-            .majority()
+            .majority_status()
             .filter(|majority| majority.present < majority.needed)
         {
             found.push(Problem::NoMajority {
@@ -150,7 +153,7 @@ impl Search<'_> {
         }
     }
 
-    fn in_members(&mut self) {
+    fn find_member_problems(&mut self) {
         let Snapshot {
             core, node, now, ..
         } = self.snapshot;
@@ -159,10 +162,10 @@ impl Search<'_> {
             member: member.into(),
             sender: Some(sender.into()),
         };
-        let senders = core.members().only_multicast(*now);
+        let senders = core.members().received_only_by_multicast(*now);
         self.found
             .extend(senders.map(|(_, sender)| only_multicast(own_name, sender.name())));
-        let mut expected: Vec<_> = core.roster().expected().collect();
+        let mut expected: Vec<_> = core.roster().nodes_expected_to_run().collect();
         expected.sort_by_key(|record| &record.name);
         for record in expected {
             let member = record.name.clone();
@@ -193,15 +196,18 @@ impl Search<'_> {
                         .filter(|configured| **configured != address);
                     let has_other_config =
                         config::hex(&other.advertisement().config) != node.digest;
-                    let limit =
-                        other.advertisement().interval.max(core.interval()) * BLOCKED_INTERVALS;
+                    let limit = other
+                        .advertisement()
+                        .interval
+                        .max(core.advertisement_interval())
+                        * BLOCKED_INTERVALS;
                     let last_receipt = other.last_receipt_from(member_id(&node.identity.name));
                     let is_deaf =
                         last_receipt.is_none_or(|at| other.advertised_at().since(at) > limit);
                     let misses_unicast = other
                         .advertisement()
                         .lacks_unicast_from(member_id(own_name));
-                    let ahead = milliseconds_ahead(other, wall_clock(), *now);
+                    let ahead = member_clock_offset_ms(other, wall_clock_unix_ms(), *now);
                     let found = &mut self.found;
                     if let Some(&configured) = configured {
                         found.push(Problem::NodeEntryWrong {
@@ -231,7 +237,7 @@ impl Search<'_> {
                     let clock_difference = Duration::from_millis(ahead.unsigned_abs());
                     found.extend(Problem::of_clock(other.name(), clock_difference));
                     if let Some(quorum) = core.quorum() {
-                        found.extend(of_voter(quorum, other));
+                        found.extend(voter_problem(quorum, other));
                     }
                 }
             }
@@ -240,7 +246,7 @@ impl Search<'_> {
 
     /// Reports reduced redundancy: the VIPs that would not survive the failure of one more node,
     /// and the nodes and backends that an operator has taken out of service.
-    fn in_spares(&mut self) {
+    fn find_redundancy_problems(&mut self) {
         let Self {
             snapshot, found, ..
         } = self;
@@ -265,7 +271,7 @@ impl Search<'_> {
             let backends = service
                 .backends()
                 .iter()
-                .filter(|backend| backend.admin() != AdminState::Ready);
+                .filter(|backend| backend.admin_state() != AdminState::Ready);
             for backend in backends {
                 drained.push(Subject::from(&BackendName::from((service, backend))));
             }
@@ -280,13 +286,16 @@ impl Search<'_> {
     /// Finds node names in per-node options, such as `priority`, that no node has. If the option
     /// also omits a member, the name is probably a typing error. Nothing is reported while a node
     /// is missing, because the name may be that node's.
-    fn in_options(&mut self) {
+    fn find_unknown_node_names(&mut self) {
         let Snapshot { core, node, .. } = self.snapshot;
         let cluster = &node.config.cluster;
         if !self.snapshot.missing_nodes().is_empty() {
             return;
         }
-        let others = core.roster().expected().map(|record| &*record.name);
+        let others = core
+            .roster()
+            .nodes_expected_to_run()
+            .map(|record| &*record.name);
         let members = others.chain([&*node.identity.name]).collect::<Vec<_>>();
         let mut unknown = BTreeMap::new();
         let mut search = |option: &dyn Fn() -> String, names: Vec<&String>| {
@@ -327,7 +336,7 @@ impl Search<'_> {
         );
     }
 
-    fn in_check(&mut self, check: &config::Check) {
+    fn find_check_problems(&mut self, check: &config::Check) {
         let Snapshot {
             core,
             cluster,
@@ -343,12 +352,13 @@ impl Search<'_> {
             .filter(|(member, results)| {
                 let result = results.get(&check.id);
                 result.is_some_and(|result| result.verdict == Verdict::Up)
-                    && core.is_present(**member, *now)
+                    && core.is_node_running(**member, *now)
             });
         let passing: Vec<_> = passing.map(|(member, _)| *member).collect();
         let passes_elsewhere = check.passes_on_one && !passing.is_empty();
         // The operator may stop the programs of a drained node.
-        let is_drained = core.overrides().node(&node.identity.name, *now) != AdminState::Ready;
+        let is_drained =
+            core.overrides().node_state(&node.identity.name, *now) != AdminState::Ready;
         if result.verdict != Verdict::Down
             || is_drained
             || node.config.is_harmless_failure(check.id, result.number)
@@ -364,7 +374,7 @@ impl Search<'_> {
             if let (CheckKind::Server(server), Some(CommandFailure::Server(failure))) =
                 (&check.kind, failure)
                 && !matches!(server.kind, config::HealthCheckKind::Connect)
-                && !failure.is_reply()
+                && !failure.is_unexpected_reply()
             {
                 self.found.push(Problem::ReplicaSilent {
                     check: check.name.clone(),
@@ -376,7 +386,7 @@ impl Search<'_> {
         let is_refused = matches!(&failure, Some(CommandFailure::Server(failure)) if **failure == chinthe_core::CheckFailure::Refused);
         let is_only_at_vip = check
             .local_port()
-            .is_some_and(|port| core.paths().listens_only_at_vip(port));
+            .is_some_and(|port| core.path_checks().listens_only_at_vip(port));
         let checked = match &check.kind {
             CheckKind::Command(_) => Checked::Command,
             CheckKind::Server(_) if is_refused && is_only_at_vip => Checked::ProgramAtVip,
@@ -399,7 +409,7 @@ impl Search<'_> {
         });
     }
 
-    fn in_vip(&mut self, configured: &config::Vip) {
+    fn find_vip_problems(&mut self, configured: &config::Vip) {
         let Snapshot {
             core,
             incidents,
@@ -421,16 +431,16 @@ impl Search<'_> {
                 .unwrap_or_default()
         };
         let foreign_host = incidents
-            .foreign_host(id, now)
+            .conflicting_host_mac(id, now)
             .filter(|mac| !core.members().is_member_mac(id, *mac));
         let ineligibility = core.ineligibility(id);
-        let fault = if core.is_partial(id) {
+        let fault = if core.lacks_ip_version(id) {
             Some(InterfaceFault::Partial)
         } else {
             ineligibility.and_then(interface_fault)
         };
         let is_alone = core.members().alive_or_suspect(now).next().is_none();
-        self.found.extend(self.of_holders(configured));
+        self.found.extend(self.holder_problem(configured));
         let found = &mut self.found;
         if own.state() == VipState::Active
             && let Some(&address) = own.added_addresses().first()
@@ -469,12 +479,12 @@ impl Search<'_> {
                 is_alone,
             });
         }
-        self.in_failbacks(own);
+        self.find_delayed_failbacks(own);
     }
 
     /// The problem to report if a VIP has no holder, or has several (split brain). `None` if it has
     /// exactly one.
-    fn of_holders(&self, configured: &config::Vip) -> Option<Problem> {
+    fn holder_problem(&self, configured: &config::Vip) -> Option<Problem> {
         let Snapshot { core, now, .. } = self.snapshot;
         let id = configured.id;
         let Some(holder) = core.holder(id, *now) else {
@@ -482,7 +492,7 @@ impl Search<'_> {
             let is_address_answered = candidates.iter().any(|candidate| {
                 candidate.eligible
                     && matches!(
-                        core.reason(id, member_id(&candidate.node), *now),
+                        core.placement_reason(id, member_id(&candidate.node), *now),
                         Some((Reason::AddressAnswered, _))
                     )
             });
@@ -511,9 +521,9 @@ impl Search<'_> {
 
     /// Reports each member whose failback of the VIP is delayed because it has lost the VIP
     /// repeatedly.
-    fn in_failbacks(&mut self, vip: &VipInstance) {
+    fn find_delayed_failbacks(&mut self, vip: &VipInstance) {
         let Snapshot { core, now, .. } = self.snapshot;
-        for (id, _) in core.backed_off(vip.id(), *now) {
+        for (id, _) in core.nodes_in_back_off(vip.id(), *now) {
             if let Some(member) = core.members().get(id) {
                 self.found.push(Problem::FailbackDelayed {
                     vip: vip.name().into(),
@@ -523,7 +533,7 @@ impl Search<'_> {
         }
     }
 
-    fn in_service(&mut self, configured: &config::Service) {
+    fn find_service_problems(&mut self, configured: &config::Service) {
         let Snapshot {
             core,
             incidents,
@@ -546,7 +556,7 @@ impl Search<'_> {
         {
             let failures = backends().filter_map(|(configured, backend)| {
                 let reason = backend.lookup_failure()?;
-                (backend.admin() == AdminState::Ready).then(|| Problem::LookupFails {
+                (backend.admin_state() == AdminState::Ready).then(|| Problem::LookupFails {
                     backend: (service, backend).into(),
                     name: configured.address.to_string(),
                     reason: reason.into(),
@@ -554,9 +564,9 @@ impl Search<'_> {
             });
             self.found.extend(failures);
         }
-        if service.backends().iter().any(Backend::has_name) {
+        if service.backends().iter().any(Backend::has_dns_name) {
             for (configured, backend) in backends() {
-                self.in_addresses(service, configured, backend);
+                self.find_down_backend_addresses(service, configured, backend);
             }
         }
         let mut has_backend_elsewhere = false;
@@ -566,20 +576,20 @@ impl Search<'_> {
             .any(|backend| backend.verdict() == Verdict::Down)
         {
             for (configured, backend) in backends() {
-                has_backend_elsewhere |= self.in_backend(service, configured, backend);
+                has_backend_elsewhere |= self.find_down_backend(service, configured, backend);
             }
         }
         // A node that waits beside a replica is meant to have no backend, so the rest doesn't apply.
-        if has_backend_elsewhere && !self.needs_primary(configured) {
+        if has_backend_elsewhere && !self.serves_vip_that_needs_primary(configured) {
             return;
         }
 
         // On a node without clients, no connection could show that a backend accepts them again.
-        let gets_clients = self.gets_clients(configured);
+        let gets_clients = self.gets_clients_of_service(configured);
         // The proxy also turns clients away if backends pass their checks but refuse connections.
-        if self.lacks_backend(service, gets_clients)
-            || incidents.turns_clients_away(service.id(), *now)
-            || self.is_still_full(service) && gets_clients
+        if self.lacks_working_backend(service, gets_clients)
+            || incidents.has_recent_unserved_client(service.id(), *now)
+            || self.are_backends_still_full(service) && gets_clients
         {
             let reasons = backends().map(|(configured, backend)| {
                 (
@@ -594,40 +604,40 @@ impl Search<'_> {
             });
         }
 
-        self.in_listen(configured);
+        self.find_unknown_listen_address(configured);
         // The clients that wait for a source port may fill the service's limit.
-        if self.in_source_ports(service) {
+        if self.find_source_port_shortages(service) {
             self.found
-                .retain(|problem| !is_limit_of(configured, problem));
+                .retain(|problem| !is_connection_limit_problem(configured, problem));
         } else {
-            self.in_near_limit(configured);
+            self.find_near_connection_limit(configured);
         }
-        self.in_replies(service);
+        self.find_silent_backends(service);
         if gets_clients {
-            self.in_refusals(service);
+            self.find_refusing_backends(service);
         }
     }
 
     /// Reports each backend that passes its health checks, but keeps refusing the connections of
     /// clients.
-    fn in_refusals(&mut self, service: &Service) {
+    fn find_refusing_backends(&mut self, service: &Service) {
         for backend in service.backends() {
-            if backend.admin() != AdminState::Ready {
+            if backend.admin_state() != AdminState::Ready {
                 continue;
             }
             let refusing = backend.endpoints().iter().filter(|endpoint| {
                 endpoint.verdict() == Verdict::Up
-                    && endpoint.keeps_refusing(backend.settings(), self.snapshot.now)
+                    && endpoint.keeps_refusing_clients(backend.settings(), self.snapshot.now)
             });
             let addresses = refusing.filter_map(Endpoint::address).collect();
-            self.add_refusals(service, backend, addresses, false);
+            self.add_backend_refusal_problems(service, backend, addresses, false);
         }
     }
 
     /// Reports the `addresses` of a backend that serve no client: one problem for each, or a single
     /// one if they are all of the backend's addresses. With `is_silent` they accept connections but
     /// don't reply; otherwise they refuse them.
-    fn add_refusals(
+    fn add_backend_refusal_problems(
         &mut self,
         service: &Service,
         backend: &Backend,
@@ -648,10 +658,13 @@ impl Search<'_> {
     }
 
     /// Reports each backend for which the proxy lacks source ports. Returns whether there is one.
-    fn in_source_ports(&mut self, service: &Service) -> bool {
+    fn find_source_port_shortages(&mut self, service: &Service) -> bool {
         let before = self.found.len();
         for backend in service.backends() {
-            if self.traffic.lacks_ports(backend.id(), self.snapshot.now) {
+            if self
+                .traffic
+                .lacks_source_ports(backend.id(), self.snapshot.now)
+            {
                 self.found.push(Problem::FewSourcePorts {
                     backend: (service, backend).into(),
                     vip: None,
@@ -661,7 +674,7 @@ impl Search<'_> {
         self.found.len() > before
     }
 
-    fn in_vip_addresses(&mut self) {
+    fn find_vip_addresses_without_listener(&mut self) {
         let config = &self.snapshot.node.config;
         for vip in &config.vips {
             if let Some(&address) = vip.addresses_without_listener(&config.services).first()
@@ -679,7 +692,7 @@ impl Search<'_> {
     /// Reports a service none of whose `listen` addresses belongs to a VIP or a node, although a
     /// VIP tracks the service or has no other use. The proxy can bind any address, so a typing
     /// error would go unnoticed.
-    fn in_listen(&mut self, service: &config::Service) {
+    fn find_unknown_listen_address(&mut self, service: &config::Service) {
         let config = &self.snapshot.node.config;
         let is_meant = |vip: &config::Vip| {
             let is_tracked = vip
@@ -709,14 +722,14 @@ impl Search<'_> {
 
     /// Reports a service that uses more than 80 % of its `max_connections`, unless it is already
     /// reported as having reached a connection limit.
-    fn in_near_limit(&mut self, service: &config::Service) {
+    fn find_near_connection_limit(&mut self, service: &config::Service) {
         let counted = self.counters.services.get(&service.id);
         let own_limit = service.max_connections.unwrap_or(0) as u64;
         if counted.is_some_and(|counted| is_near_limit(counted.active, own_limit))
             && !self
                 .found
                 .iter()
-                .any(|problem| is_limit_of(service, problem))
+                .any(|problem| is_connection_limit_problem(service, problem))
         {
             self.found.push(Problem::LimitNear {
                 service: Some(service.name.clone()),
@@ -731,10 +744,13 @@ impl Search<'_> {
     /// A backend whose checks keep failing doesn't work, even if it is not down yet: that takes 8 s on
     /// a dead machine with the default options, and minutes with a long interval. One failed check is
     /// not enough, because a reload of the firewall drops packets for a moment.
-    fn lacks_backend(&self, service: &Service, gets_clients: bool) -> bool {
+    fn lacks_working_backend(&self, service: &Service, gets_clients: bool) -> bool {
         let works = |backend: &Backend| {
-            let refuses = gets_clients && backend.keeps_refusing(self.snapshot.now);
-            backend.weight() > 0 && !backend.is_unchecked() && !backend.keeps_failing() && !refuses
+            let refuses = gets_clients && backend.keeps_refusing_clients(self.snapshot.now);
+            backend.weight() > 0
+                && !backend.is_unchecked()
+                && !backend.fails_checks_and_clients()
+                && !refuses
         };
         let is_healthy = service.is_healthy();
         // The pool of a large service takes long to build, and a node at rest needs none.
@@ -754,11 +770,11 @@ impl Search<'_> {
     /// Whether the service has turned a client away, and its backends have been at their connection
     /// limits ever since. The problem then stays reported: the next client of a quiet service may
     /// come much later, but would fail, too.
-    fn is_still_full(&self, service: &Service) -> bool {
+    fn are_backends_still_full(&self, service: &Service) -> bool {
         let Snapshot {
             core, incidents, ..
         } = self.snapshot;
-        let Some(turned_away_at) = incidents.turned_away_at(service.id()) else {
+        let Some(turned_away_at) = incidents.last_unserved_client_at(service.id()) else {
             return false;
         };
         let was_full = |backend: &Backend| self.traffic.full_backends.contains_key(&backend.id());
@@ -772,22 +788,25 @@ impl Search<'_> {
 
     /// Reports each backend that leaves connections without a reply, and the service too if all its
     /// backends in use do that.
-    fn in_replies(&mut self, service: &Service) {
+    fn find_silent_backends(&mut self, service: &Service) {
         let mut has_silent = false;
         for backend in service.backends() {
             let addresses = backend.endpoints().iter().filter_map(Endpoint::address);
             let silent: Vec<_> = addresses
-                .filter(|address| self.traffic.is_silent((*address, backend.id()).into()))
+                .filter(|address| {
+                    self.traffic
+                        .is_endpoint_unresponsive((*address, backend.id()).into())
+                })
                 .collect();
             has_silent |= !silent.is_empty();
-            self.add_refusals(service, backend, silent, true);
+            self.add_backend_refusal_problems(service, backend, silent, true);
         }
         if !has_silent {
             return;
         }
         let pool = self.snapshot.core.pool(service.id()).unwrap_or_default();
         let mut in_use = pool.endpoints_in_use().into_iter();
-        if in_use.all(|endpoint| self.traffic.is_silent(endpoint)) {
+        if in_use.all(|endpoint| self.traffic.is_endpoint_unresponsive(endpoint)) {
             self.found.push(Problem::ServiceWithoutBackend {
                 service: service.name().into(),
                 backends: Excerpt::default(),
@@ -799,7 +818,7 @@ impl Search<'_> {
     /// Reports the backend if it is down, and returns false. Returns true and reports nothing if
     /// the failure is expected: the backend's check is meant to pass on only one node
     /// (`passes_on`), and passes on another one.
-    fn in_backend(
+    fn find_down_backend(
         &mut self,
         service: &Service,
         configured: &config::Backend,
@@ -808,35 +827,47 @@ impl Search<'_> {
         if backend.verdict() != Verdict::Down {
             return false;
         }
-        let is_reached_elsewhere = self.snapshot.views(backend).count(Verdict::Up) > 0;
+        let is_reached_elsewhere = self
+            .snapshot
+            .backend_health_views(backend)
+            .count(Verdict::Up)
+            > 0;
         let belongs_elsewhere = configured.check.passes_on_one && is_reached_elsewhere;
-        if backend.admin() == AdminState::Ready && !belongs_elsewhere {
+        if backend.admin_state() == AdminState::Ready && !belongs_elsewhere {
             let name = (service, backend).into();
-            self.found.push(match other_role(configured, backend) {
-                Some(failure) if service.backends().iter().any(Backend::is_usable) => {
-                    Problem::BackendUnavailable {
-                        backend: name,
-                        failure: failure.clone(),
+            self.found
+                .push(match other_role_failure(configured, backend) {
+                    Some(failure) if service.backends().iter().any(Backend::is_usable) => {
+                        Problem::BackendUnavailable {
+                            backend: name,
+                            failure: failure.clone(),
+                        }
                     }
-                }
-                role => Problem::BackendDown {
-                    backend: name,
-                    address: configured.address.to_string(),
-                    failure: backend.failure().cloned(),
-                    is_reached_elsewhere,
-                    has_other_role: role.is_some(),
-                    only_at: None,
-                },
-            });
+                    role => Problem::BackendDown {
+                        backend: name,
+                        address: configured.address.to_string(),
+                        failure: backend.failure().cloned(),
+                        is_reached_elsewhere,
+                        has_other_role: role.is_some(),
+                        only_at: None,
+                    },
+                });
         }
         belongs_elsewhere
     }
 
     /// For a backend with a host name that is still up as a whole, reports each resolved address
     /// that fails its health checks.
-    fn in_addresses(&mut self, service: &Service, configured: &config::Backend, backend: &Backend) {
+    fn find_down_backend_addresses(
+        &mut self,
+        service: &Service,
+        configured: &config::Backend,
+        backend: &Backend,
+    ) {
         for (address, failure) in backend.failed_addresses() {
-            if backend.admin() == AdminState::Ready && !configured.check.shows_other_role(failure) {
+            if backend.admin_state() == AdminState::Ready
+                && !configured.check.shows_other_role(failure)
+            {
                 self.found.push(Problem::BackendDown {
                     backend: (service, backend).into(),
                     address: address.to_string(),
@@ -849,35 +880,38 @@ impl Search<'_> {
         }
     }
 
-    fn serves(&self, vip: &config::Vip) -> bool {
+    fn gets_clients_of_vip(&self, vip: &config::Vip) -> bool {
         let instance = self.snapshot.core.vip(vip.id);
         instance.is_some_and(VipInstance::gets_clients)
     }
 
-    fn gets_clients(&self, service: &config::Service) -> bool {
+    fn gets_clients_of_service(&self, service: &config::Service) -> bool {
         let config = &self.snapshot.node.config;
-        config.gets_clients(service.id, |vip| self.serves(vip))
+        config.gets_clients(service.id, |vip| self.gets_clients_of_vip(vip))
     }
 
     /// Whether this node serves a VIP that is meant to be on the node with the service's primary,
     /// such as a database primary. These are the VIPs that track the service, or if there are none,
     /// the VIPs at which it listens. Tracking goes first because a wildcard in `listen` also covers
     /// the VIPs of the replicas.
-    fn needs_primary(&self, service: &config::Service) -> bool {
+    fn serves_vip_that_needs_primary(&self, service: &config::Service) -> bool {
         let config = &self.snapshot.node.config;
         let tracked = Tracked::Service(service.id);
         let tracks = |vip: &&config::Vip| vip.track.iter().any(|track| track.what == tracked);
         let mut tracking = config.vips.iter().filter(tracks).peekable();
         if tracking.peek().is_some() {
-            tracking.any(|vip| self.serves(vip))
+            tracking.any(|vip| self.gets_clients_of_vip(vip))
         } else {
-            config.vips_of(service.id).any(|vip| self.serves(vip))
+            config
+                .vips_of(service.id)
+                .any(|vip| self.gets_clients_of_vip(vip))
         }
     }
 
     fn why_unusable(&self, configured: &config::Backend, backend: &Backend) -> Unusable {
-        let has_refused = |endpoint: &Endpoint| endpoint.has_refused(self.snapshot.now);
-        match (backend.admin(), backend.verdict()) {
+        let has_refused =
+            |endpoint: &Endpoint| endpoint.has_recent_failed_connect(self.snapshot.now);
+        match (backend.admin_state(), backend.verdict()) {
             (AdminState::Drain, _) => Unusable::Drained,
             (AdminState::Maint, _) => Unusable::Maintenance,
             (_, Verdict::Down) => Unusable::Down,
@@ -899,7 +933,7 @@ impl Search<'_> {
 }
 
 /// Whether the problem says that the service has reached a connection limit.
-fn is_limit_of(service: &config::Service, problem: &Problem) -> bool {
+fn is_connection_limit_problem(service: &config::Service, problem: &Problem) -> bool {
     matches!(problem, Problem::ConnectionLimit { service: name, .. } if *name == service.name)
 }
 
@@ -911,7 +945,7 @@ fn is_near_limit(active: u64, limit: u64) -> bool {
 
 /// The problem to report if the running member `other` can't vote for this node: it is not in the
 /// list of voters, has an incompatible list, or may not vote yet after its start.
-fn of_voter(quorum: &Quorum, other: &Member) -> Option<Problem> {
+fn voter_problem(quorum: &Quorum, other: &Member) -> Option<Problem> {
     let member = other.name().to_owned();
     if !quorum.voters().contains(member_id(&member)) {
         Some(Problem::VotersDiffer {
@@ -942,9 +976,9 @@ fn interface_fault(ineligibility: Cause) -> Option<InterfaceFault> {
 
 /// Which of two nodes has the older configuration file; `None` if that is unknown.
 fn node_with_older_file(core: &chinthe_core::Core, one: &str, other: &str) -> Option<String> {
-    if core.has_older_file(member_id(one), member_id(other)) {
+    if core.has_older_config(member_id(one), member_id(other)) {
         Some(one.to_owned())
-    } else if core.has_older_file(member_id(other), member_id(one)) {
+    } else if core.has_older_config(member_id(other), member_id(one)) {
         Some(other.to_owned())
     } else {
         None

@@ -50,16 +50,16 @@ impl StatusPublisher {
     /// Requests a new snapshot at the end of this round of the control loop: for an admin client,
     /// or after an event that systemd and the other nodes should get soon. `answer` is notified
     /// when the snapshot is published.
-    pub(crate) fn request(&mut self, answer: Option<oneshot::Sender<()>>) {
+    pub(crate) fn request_snapshot(&mut self, answer: Option<oneshot::Sender<()>>) {
         self.requests.get_or_insert_default().extend(answer);
     }
 
-    pub(crate) fn is_overdue(&self, now: Time) -> bool {
+    pub(crate) fn is_snapshot_overdue(&self, now: Time) -> bool {
         now.since(self.published_at) > MAX_AGE
     }
 
-    pub(crate) fn is_due(&self, now: Time) -> bool {
-        self.requests.is_some() || self.is_overdue(now)
+    pub(crate) fn is_snapshot_due(&self, now: Time) -> bool {
+        self.requests.is_some() || self.is_snapshot_overdue(now)
     }
 
     pub(crate) fn publish(&mut self, snapshot: Snapshot) {
@@ -78,7 +78,7 @@ impl StatusPublisher {
         if std::mem::replace(&mut self.was_ready, is_ready) == is_ready {
             return;
         }
-        self.request(None);
+        self.request_snapshot(None);
         if is_ready {
             Event::NodeReady { node }.emit();
         } else if !is_stopping {
@@ -86,7 +86,7 @@ impl StatusPublisher {
         }
     }
 
-    pub(crate) fn report_members(&mut self, core: &Core, metrics: &Metrics, now: Time) {
+    pub(crate) fn report_member_changes(&mut self, core: &Core, metrics: &Metrics, now: Time) {
         self.members
             .retain(|id, _| core.members().get(*id).is_some() || core.roster().get(*id).is_some());
         for (id, member) in core.members().iter() {

@@ -12,7 +12,7 @@ use crate::cluster::state::ClusterState;
 use crate::report::explanation::Explainer;
 use crate::report::incidents::Incidents;
 use crate::report::outages;
-use crate::report::problem_watch::merge;
+use crate::report::problem_watch::merge_cluster_problems;
 use crate::services::paths;
 use crate::setup::Node;
 use chinthe_config::{self as config, Forward, Identity, Transport};
@@ -79,24 +79,24 @@ pub(crate) struct VipFacts {
 impl Snapshot {
     /// Builds the status from this snapshot, the proxy's `counters`, and the problems that this
     /// node has found (`own`).
-    pub(crate) fn status(&self, counters: &Counters, own: &[Problem], now: Time) -> Status {
+    pub(crate) fn build_status(&self, counters: &Counters, own: &[Problem], now: Time) -> Status {
         let config = &self.node.config;
         let cluster = &config.cluster;
-        let overrides = overrides(&self.core, &self.node.identity, self.now);
+        let overrides = list_overrides(&self.core, &self.node.identity, self.now);
         let expected_members = if cluster.needs_majority {
             cluster.nodes.len()
         } else {
             cluster.nodes.len().max(cluster.seeds.len())
         };
-        let published = self.cluster.connections(&self.core, self.now);
-        let mut problems = self.cluster.problems(&self.core, self.now);
+        let published = self.cluster.member_connection_counts(&self.core, self.now);
+        let mut problems = self.cluster.member_problems(&self.core, self.now);
         problems.extend(
             own.iter()
                 .map(|problem| (&*self.node.identity.name, problem)),
         );
         let missing_spares = self.missing_spares();
         let with_spare = |configured| {
-            let mut vip = self.vip(configured, &published)?;
+            let mut vip = self.vip_status(configured, &published)?;
             vip.missing_spare = missing_spares.get(&vip.name).cloned();
             Some(vip)
         };
@@ -110,25 +110,29 @@ impl Snapshot {
                 "none"
             }
             .into(),
-            majority: self.majority(),
-            members: self.members(),
-            services: self.services(counters, own, &connections::sum(published.values())),
+            majority: self.majority_status(),
+            members: self.member_statuses(),
+            services: self.service_statuses(
+                counters,
+                own,
+                &connections::sum_connection_counts(published.values()),
+            ),
             vips: config.vips.iter().filter_map(with_spare).collect(),
             checks: config
                 .checks
                 .iter()
-                .filter_map(|check| self.check(check))
+                .filter_map(|check| self.check_status(check))
                 .collect(),
             overrides: overrides
                 .entries
                 .iter()
-                .filter(|entry| self.has_effect(entry))
-                .map(shown_override)
+                .filter(|entry| self.is_override_effective(entry))
+                .map(override_status)
                 .collect(),
             problems: self.all_problems(own, now),
             age_ms: now.since(self.now).as_millis() as u64,
             forwarding: self.forwarding.clone(),
-            conditions: self.conditions(),
+            conditions: self.readiness_conditions(),
             expected_members,
             missing_nodes: self.missing_nodes(),
             nodes_up: self.nodes_up(),
@@ -140,19 +144,19 @@ impl Snapshot {
                 accept_pauses: counters.accept_pauses,
             },
         };
-        outages::judge(&mut status, config, &problems);
+        outages::set_outages(&mut status, config, &problems);
         status
     }
 
-    pub(crate) fn summary(&self, problems: Vec<ProblemText>) -> Summary {
+    pub(crate) fn build_summary(&self, problems: Vec<ProblemText>) -> Summary {
         let node = &self.node.identity.name;
         let vips = self.core.vips().iter();
         Summary {
             cluster: self.node.config.cluster.name.clone(),
             node: node.clone(),
             is_witness: self.node.config.cluster.is_witness(node),
-            admin: self.core.overrides().node(node, self.now),
-            conditions: self.conditions(),
+            admin: self.core.overrides().node_state(node, self.now),
+            conditions: self.readiness_conditions(),
             vips: vips
                 .map(|vip| (vip.name().to_owned(), vip.state()))
                 .collect(),
@@ -166,7 +170,7 @@ impl Snapshot {
 
     /// The conditions that this node must meet to be ready, such as open listeners, each with its
     /// name and whether it is met.
-    pub(super) fn conditions(&self) -> Vec<(String, bool)> {
+    pub(super) fn readiness_conditions(&self) -> Vec<(String, bool)> {
         let core = &self.core;
         let mut conditions = vec![
             (
@@ -175,7 +179,7 @@ impl Snapshot {
             ),
             (
                 "health checks".into(),
-                core.services().iter().all(Service::is_round_complete),
+                core.services().iter().all(Service::is_sweep_complete),
             ),
             ("cluster state".into(), core.is_ready()),
         ];
@@ -186,17 +190,27 @@ impl Snapshot {
     }
 
     pub(super) fn missing_nodes(&self) -> Vec<Peer> {
-        self.core.roster().missing().map(roster::peer).collect()
+        self.core
+            .roster()
+            .unseen_configured_nodes()
+            .map(roster::peer_from_config_entry)
+            .collect()
     }
 
     /// The name of each node that should be running, with whether it does run.
     fn nodes_up(&self) -> BTreeMap<String, bool> {
         let roster = self.core.roster();
         let mut nodes = BTreeMap::from([(self.node.identity.name.clone(), true)]);
-        for named in roster.missing().filter(|named| !named.is_new) {
-            nodes.insert(roster::peer(named).name, false);
+        for named in roster
+            .unseen_configured_nodes()
+            .filter(|named| !named.is_new)
+        {
+            nodes.insert(roster::peer_from_config_entry(named).name, false);
         }
-        for record in roster.expected().filter(|record| !record.has_stopped()) {
+        for record in roster
+            .nodes_expected_to_run()
+            .filter(|record| !record.has_stopped())
+        {
             nodes.insert(record.name.clone(), !record.is_dead());
         }
         nodes
@@ -206,9 +220,13 @@ impl Snapshot {
     /// not run yet.
     fn stopped_nodes(&self) -> BTreeSet<String> {
         let roster = self.core.roster();
-        let stopped = roster.expected().filter(|record| record.has_stopped());
-        let added = roster.missing().filter(|named| named.is_new);
-        let added = added.map(|named| roster::peer(named).name);
+        let stopped = roster
+            .nodes_expected_to_run()
+            .filter(|record| record.has_stopped());
+        let added = roster
+            .unseen_configured_nodes()
+            .filter(|named| named.is_new);
+        let added = added.map(|named| roster::peer_from_config_entry(named).name);
         stopped
             .map(|record| record.name.clone())
             .chain(added)
@@ -224,7 +242,8 @@ impl Snapshot {
 
     pub(super) fn drained_nodes(&self) -> BTreeSet<String> {
         let mut drained = self.all_nodes();
-        drained.retain(|name| self.core.overrides().node(name, self.now) != AdminState::Ready);
+        drained
+            .retain(|name| self.core.overrides().node_state(name, self.now) != AdminState::Ready);
         drained
     }
 
@@ -233,7 +252,7 @@ impl Snapshot {
     pub(super) fn missing_spares(&self) -> BTreeMap<String, MissingSpare> {
         let config = &self.node.config;
         let cluster = &config.cluster;
-        let spares = self.core.order(self.now);
+        let spares = self.core.node_order(self.now);
         let may_hold = |name: &&String| !cluster.is_witness(name);
         let is_single = self.all_nodes().iter().filter(may_hold).count() < 2;
         let drained = self.drained_nodes();
@@ -241,7 +260,7 @@ impl Snapshot {
             Shortage::NoMajority if cluster.nodes.len() < 3 => Some(NoSparePlan::TwoVoters),
             // A drained node votes for as long as it runs.
             Shortage::NoMajority => {
-                let is_off = |name: &String| !self.core.is_present(member_id(name), self.now);
+                let is_off = |name: &String| !self.core.is_node_running(member_id(name), self.now);
                 drained.iter().any(is_off).then_some(NoSparePlan::Drain)
             }
             _ if is_single => Some(NoSparePlan::SingleNode),
@@ -250,7 +269,7 @@ impl Snapshot {
         };
         let missing = config.vips.iter().filter_map(|vip| {
             self.core.holder(vip.id, self.now)?;
-            let needed = spares.needed_nodes(vip.id);
+            let needed = spares.single_points_of_failure(vip.id);
             // An unplanned shortage goes first.
             let shortage = *needed
                 .values()
@@ -268,9 +287,9 @@ impl Snapshot {
     /// The problems of all nodes, as of `now`. `own` are those that this node reports.
     pub(super) fn all_problems(&self, own: &[Problem], now: Time) -> Vec<ProblemText> {
         let node = &self.node.identity.name;
-        let others = self.cluster.problems(&self.core, self.now);
+        let others = self.cluster.member_problems(&self.core, self.now);
         let has_port = |vip: &str, port| self.node.config.has_port(vip, port);
-        let mut problems = merge(node, own, &others, has_port);
+        let mut problems = merge_cluster_problems(node, own, &others, has_port);
         let age = now.since(self.now);
         if age > MAX_AGE {
             problems.insert(0, Problem::ControlLoopHangs { age }.describe(node));
@@ -281,12 +300,12 @@ impl Snapshot {
     /// Whether an operator's override differs from the default, and no other override replaces it.
     /// A backend's override for one service and its override for all services replace each other:
     /// only the later one has an effect.
-    fn has_effect(&self, entry: &OverrideEntry) -> bool {
+    fn is_override_effective(&self, entry: &OverrideEntry) -> bool {
         let applies_in = |service: &config::Service, backend: &str| {
-            let (state, weight) = self
-                .core
-                .overrides()
-                .backend(&service.name, backend, self.now);
+            let (state, weight) =
+                self.core
+                    .overrides()
+                    .backend_state_and_weight(&service.name, backend, self.now);
             service.backends.iter().any(|known| known.name == backend)
                 && [
                     OverrideSetting::State(state),
@@ -303,7 +322,7 @@ impl Snapshot {
                 _,
             ) => false,
             // Another node's file still has the target.
-            (_, target) if !self.core.has_target(target) => true,
+            (_, target) if !self.core.has_override_target(target) => true,
             (_, OverrideTarget::Backend { service, backend }) => {
                 services.any(|known| known.name == *service && applies_in(known, backend))
             }
@@ -352,18 +371,18 @@ impl Snapshot {
         }
     }
 
-    pub(super) fn majority(&self) -> Option<status::Majority> {
+    pub(super) fn majority_status(&self) -> Option<status::Majority> {
         let quorum = self.core.quorum()?;
         let voters = quorum.voters();
         let number = |count: usize| u16::try_from(count).unwrap_or(u16::MAX);
         Some(status::Majority {
             expected_nodes: number(voters.ids().len()),
-            needed: number(voters.needed()),
-            present: number(quorum.count_present(self.core.members(), self.now)),
+            needed: number(voters.majority_size()),
+            present: number(quorum.count_running_voters(self.core.members(), self.now)),
         })
     }
 
-    fn members(&self) -> Vec<status::Member> {
+    fn member_statuses(&self) -> Vec<status::Member> {
         let core = &self.core;
         let identity = &self.node.identity;
         let now = self.now;
@@ -375,21 +394,21 @@ impl Snapshot {
             config: self.node.digest.clone(),
             own: true,
             witness: self.node.config.cluster.is_witness(&identity.name),
-            admin: Some(core.overrides().node(&identity.name, now)),
+            admin: Some(core.overrides().node_state(&identity.name, now)),
             secret_ids: self.secret_ids.clone(),
             last_seen: None,
         }];
         for (id, record) in core.roster().nodes() {
             // A node that leaves the cluster by a clean stop stays listed while it is still stopping.
-            if record.is_expected() || core.members().get(id).is_some() {
-                members.push(self.member(id, record));
+            if record.is_expected_to_run() || core.members().get(id).is_some() {
+                members.push(self.member_status(id, record));
             }
         }
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members
     }
 
-    fn member(&self, id: MemberId, record: &NodeRecord) -> status::Member {
+    fn member_status(&self, id: MemberId, record: &NodeRecord) -> status::Member {
         let member = self.core.members().get(id);
         let state = match member {
             _ if record.has_stopped() => MemberState::Left,
@@ -402,7 +421,7 @@ impl Snapshot {
                 .ok(),
             None => record
                 .absence
-                .and_then(|absence| timestamp(absence.since_unix_ms)),
+                .and_then(|absence| timestamp_from_unix_ms(absence.since_unix_ms)),
         };
         let advertisement = member.map(Member::advertisement);
         let secret_ids = self.cluster.others.secret_ids.get(&record.name);
@@ -418,13 +437,13 @@ impl Snapshot {
                 .unwrap_or_default(),
             own: false,
             witness: self.node.config.cluster.is_witness(&record.name),
-            admin: Some(self.core.overrides().node(&record.name, self.now)),
+            admin: Some(self.core.overrides().node_state(&record.name, self.now)),
             secret_ids: secret_ids.cloned().unwrap_or_default(),
             last_seen,
         }
     }
 
-    fn check(&self, check: &config::Check) -> Option<status::Check> {
+    fn check_status(&self, check: &config::Check) -> Option<status::Check> {
         let health = self.core.checks().get(&check.id)?;
         Some(status::Check {
             name: check.name.clone(),
@@ -434,7 +453,7 @@ impl Snapshot {
     }
 
     /// The status of a VIP. `published` has the connection counts of the other nodes, by name.
-    fn vip(
+    fn vip_status(
         &self,
         vip: &config::Vip,
         published: &BTreeMap<&str, Connections>,
@@ -465,7 +484,7 @@ impl Snapshot {
             }
         });
         let damped = core
-            .backed_off(vip.id, now)
+            .nodes_in_back_off(vip.id, now)
             .into_iter()
             .filter_map(|(id, until)| {
                 let member = core.members().get(id)?;
@@ -515,8 +534,8 @@ impl Snapshot {
             grants,
             failback_delay_seconds: damped.collect(),
             traceparent: trace.map(|trace| trace.traceparent()),
-            path_checks: self.path_checks(vip),
-            own_path_checks: paths::results(core, vip.id),
+            path_checks: self.path_check_verdicts(vip),
+            own_path_checks: paths::path_check_results_of_vip(core, vip.id),
             is_vacant: false,
             outages: BTreeMap::new(),
             service_outages: BTreeMap::new(),
@@ -531,23 +550,24 @@ impl Snapshot {
             moves_externally: election.has_notify() || vip.announce == config::Announce::Route,
             local_ports: vip.local_ports.iter().copied().collect(),
             local_connections,
-            tracks: self.tracks(vip),
+            tracks: self.track_statuses(vip),
         })
     }
 
     /// Each node's result of its path checks of a VIP (test connections along the clients' path),
     /// by node name. Nodes without a result are left out. The VIPs of a group share the results of
     /// the group's leading VIP.
-    fn path_checks(&self, vip: &config::Vip) -> BTreeMap<String, Verdict> {
+    fn path_check_verdicts(&self, vip: &config::Vip) -> BTreeMap<String, Verdict> {
         let core = &self.core;
         let identity = &self.node.identity;
         let now = self.now;
         let leader = vip_id(vip.elected_as());
         let others = core.members().alive_or_suspect(now);
-        let others =
-            others.filter_map(|(_, member)| Some((member.name(), member.advertised(leader)?.path)));
+        let others = others.filter_map(|(_, member)| {
+            Some((member.name(), member.advertised_vip_entry(leader)?.path))
+        });
         let own = core
-            .advertised(leader, now)
+            .own_vip_advertisement(leader, now)
             .map(|own| (identity.name.as_str(), own.path));
         let results = others
             .chain(own)
@@ -557,13 +577,13 @@ impl Snapshot {
             .collect()
     }
 
-    fn tracks(&self, vip: &config::Vip) -> Vec<status::Track> {
+    fn track_statuses(&self, vip: &config::Vip) -> Vec<status::Track> {
         let tracks = vip.track.iter().map(|track| {
             let kind = match track.what {
                 Tracked::Service(_) => "service",
                 Tracked::Check(_) => "check",
             };
-            let weight = match self.core.contribution(vip.id, track.what) {
+            let weight = match self.core.tracked_contribution(vip.id, track.what) {
                 Some(Contribution::Points(points)) => points,
                 // A track with weight 0 adds no points. Its failure excludes the node from the
                 // election instead, as in keepalived.
@@ -578,7 +598,7 @@ impl Snapshot {
         tracks.collect()
     }
 
-    fn services(
+    fn service_statuses(
         &self,
         counters: &Counters,
         own: &[Problem],
@@ -589,7 +609,7 @@ impl Snapshot {
         let enabled = config
             .services
             .iter()
-            .filter_map(|service| self.service(service, counters, others, &own));
+            .filter_map(|service| self.service_status(service, counters, others, &own));
         let disabled = self
             .node
             .config
@@ -603,7 +623,7 @@ impl Snapshot {
         enabled.chain(disabled).collect()
     }
 
-    fn service(
+    fn service_status(
         &self,
         service: &config::Service,
         counters: &Counters,
@@ -615,7 +635,7 @@ impl Snapshot {
             .iter()
             .enumerate()
             .filter_map(|(position, backend)| {
-                self.backend(backend, position, counters, others, own)
+                self.backend_status(backend, position, counters, others, own)
             });
         let (connections_elsewhere, total_elsewhere) =
             others.get(&service.id.0).copied().unwrap_or_default();
@@ -644,7 +664,7 @@ impl Snapshot {
         })
     }
 
-    fn backend(
+    fn backend_status(
         &self,
         configured: &config::Backend,
         position: usize,
@@ -654,8 +674,10 @@ impl Snapshot {
     ) -> Option<status::Backend> {
         let id = configured.id;
         let (service, backend) = self.core.backend(id)?;
-        let views = self.views(backend);
-        let lost_on = self.core.lost_on(service, position, self.now);
+        let views = self.backend_health_views(backend);
+        let lost_on = self
+            .core
+            .nodes_that_lost_backend(service, position, self.now);
         let drained = backend.is_drained_by_agent().then(|| {
             let source = if configured.check.agent.is_some() {
                 "agent"
@@ -670,15 +692,15 @@ impl Snapshot {
         Some(status::Backend {
             name: configured.name.clone(),
             address: configured.address.to_string(),
-            endpoints: endpoints(backend),
+            endpoints: endpoint_statuses(backend),
             lookup_failure: backend.lookup_failure().map(str::to_owned),
             health: backend.verdict(),
             reason: backend.failure().map(ToString::to_string).or(drained),
             down_since: (backend.verdict() == Verdict::Down)
                 .then_some(self.metrics.backend(id)?.changed_at()),
-            has_other_role: other_role(configured, backend).is_some(),
-            admin: backend.admin(),
-            agreed: views.agreed(),
+            has_other_role: other_role_failure(configured, backend).is_some(),
+            admin: backend.admin_state(),
+            agreed: views.majority_verdict(),
             views: views
                 .iter()
                 .map(|(id, verdict)| (self.member_name(id), verdict))
@@ -709,10 +731,10 @@ impl Snapshot {
 
     /// Whether a backend is up or down according to each node's own health checks. Includes this
     /// node and the members that are running.
-    pub(super) fn views(&self, backend: &Backend) -> Views {
+    pub(super) fn backend_health_views(&self, backend: &Backend) -> Views {
         backend
-            .views()
-            .filter_members(|id| self.core.is_present(id, self.now))
+            .member_verdicts()
+            .filter_members(|id| self.core.is_node_running(id, self.now))
     }
 
     pub(crate) fn member_name(&self, id: MemberId) -> String {
@@ -745,11 +767,11 @@ fn port_ranges(service: &config::Service) -> Vec<status::Ports> {
 
 /// The status of each address to which a backend's host name resolves. Empty for a backend without
 /// a host name.
-fn endpoints(backend: &Backend) -> Vec<status::Endpoint> {
-    if !backend.has_name() {
+fn endpoint_statuses(backend: &Backend) -> Vec<status::Endpoint> {
+    if !backend.has_dns_name() {
         return Vec::new();
     }
-    let targets = backend.targets();
+    let targets = backend.weighted_addresses();
     let endpoints = backend.endpoints().iter().filter_map(|endpoint| {
         let address = endpoint.address()?;
         let part = targets
@@ -769,7 +791,7 @@ fn endpoints(backend: &Backend) -> Vec<status::Endpoint> {
 
 /// The check failure of a backend that is down only because it has another role than its check
 /// tests for, such as a database replica in a service for the primary.
-pub(super) fn other_role<'a>(
+pub(super) fn other_role_failure<'a>(
     configured: &config::Backend,
     backend: &'a Backend,
 ) -> Option<&'a CheckFailure> {
@@ -779,12 +801,12 @@ pub(super) fn other_role<'a>(
 }
 
 /// Converts milliseconds since the epoch to a timestamp. `None` if they are out of range.
-fn timestamp(milliseconds: u64) -> Option<Timestamp> {
+fn timestamp_from_unix_ms(milliseconds: u64) -> Option<Timestamp> {
     Timestamp::from_millisecond(milliseconds.try_into().ok()?).ok()
 }
 
 /// The document of `/api/v1/administration`: every operator override that has not expired.
-pub(crate) fn overrides(core: &Core, identity: &Identity, now: Time) -> OverrideList {
+pub(crate) fn list_overrides(core: &Core, identity: &Identity, now: Time) -> OverrideList {
     let in_force = core.overrides().iter().filter(|(_, entry)| {
         !entry.is_tombstone() && entry.expires_at.is_none_or(|ends| now < ends)
     });
@@ -798,10 +820,10 @@ pub(crate) fn overrides(core: &Core, identity: &Identity, now: Time) -> Override
             }
         },
         // Another node's clock can be so wrong that the time is out of range.
-        since: timestamp(entry.stamp.milliseconds).unwrap_or(Timestamp::MAX),
+        since: timestamp_from_unix_ms(entry.stamp.milliseconds).unwrap_or(Timestamp::MAX),
         expires: entry
             .expires_unix_ms
-            .map(|ms| timestamp(ms).unwrap_or(Timestamp::MAX)),
+            .map(|ms| timestamp_from_unix_ms(ms).unwrap_or(Timestamp::MAX)),
         by: member_name(core, identity, entry.stamp.writer),
     });
     OverrideList {
@@ -809,7 +831,7 @@ pub(crate) fn overrides(core: &Core, identity: &Identity, now: Time) -> Override
     }
 }
 
-fn shown_override(entry: &OverrideEntry) -> status::Override {
+fn override_status(entry: &OverrideEntry) -> status::Override {
     let setting = match &entry.setting {
         OverrideSetting::Holder(Some(node)) => format!("moved to {node}"),
         other => other.to_string(),

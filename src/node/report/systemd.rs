@@ -39,7 +39,7 @@ impl Systemd {
             let (sender, receiver) = sync_channel(1);
             std::thread::Builder::new()
                 .name("systemd".into())
-                .spawn(move || report(&receiver, &summaries))?;
+                .spawn(move || run_notify_thread(&receiver, &summaries))?;
             ticks = Some(sender);
         }
         Ok(Self {
@@ -50,7 +50,7 @@ impl Systemd {
     }
 
     /// Signals to the `systemd` thread that the control loop is running. Never blocks.
-    pub(crate) fn tick(&mut self, is_stopping: bool, now: Time) {
+    pub(crate) fn signal_liveness(&mut self, is_stopping: bool, now: Time) {
         if let Some(ticks) = &self.ticks
             && (now >= self.tick_at || is_stopping != self.was_stopping)
         {
@@ -63,7 +63,7 @@ impl Systemd {
     }
 }
 
-fn report(ticks: &Receiver<bool>, summaries: &watch::Receiver<Summary>) {
+fn run_notify_thread(ticks: &Receiver<bool>, summaries: &watch::Receiver<Summary>) {
     // Read the variable directly, because `sd_notify::watchdog_enabled` works only in the main
     // process, which is the launcher.
     let watchdog = env::var("WATCHDOG_USEC")

@@ -27,7 +27,7 @@ impl Throttle {
     /// Decides whether a rate-limited log line may be written now. If so, returns how many lines of
     /// its kind were suppressed since the last one; otherwise `None`. Each pair of `topic` and
     /// `detail`, such as a reason, has its own limit.
-    pub(crate) fn admit(
+    pub(crate) fn admit_log_line(
         &mut self,
         topic: &'static str,
         detail: &'static str,
@@ -55,11 +55,15 @@ mod tests {
     fn one_line_of_a_kind_in_ten_seconds_has_the_number_of_suppressed_lines() {
         let mut throttle = Throttle::default();
         let at = |seconds: u64| Time::from_nanos(seconds * 1_000_000_000);
-        assert_eq!(throttle.admit("a", "", at(1)), Some(0));
-        assert_eq!(throttle.admit("a", "", at(2)), None);
-        assert_eq!(throttle.admit("a", "", at(10)), None);
-        assert_eq!(throttle.admit("b", "", at(10)), Some(0), "another kind");
-        assert_eq!(throttle.admit("a", "", at(11)), Some(2));
-        assert_eq!(throttle.admit("a", "", at(21)), Some(0));
+        assert_eq!(throttle.admit_log_line("a", "", at(1)), Some(0));
+        assert_eq!(throttle.admit_log_line("a", "", at(2)), None);
+        assert_eq!(throttle.admit_log_line("a", "", at(10)), None);
+        assert_eq!(
+            throttle.admit_log_line("b", "", at(10)),
+            Some(0),
+            "another kind"
+        );
+        assert_eq!(throttle.admit_log_line("a", "", at(11)), Some(2));
+        assert_eq!(throttle.admit_log_line("a", "", at(21)), Some(0));
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::incidents::RECENT;
 use chinthe_config::Config;
 use chinthe_core::{BackendId, Core, EndpointId, Time, VipId};
-use chinthe_proxy::{ConnectFailure, Counters, Streak};
+use chinthe_proxy::{ConnectFailure, Counters, UnansweredStreak};
 
 /// A backend is reported as silent (it accepts connections but doesn't reply) only after at least
 /// this many connections in a row without a reply.
@@ -49,8 +49,8 @@ impl TrafficWatch {
         self.full_backends
             .retain(|_, at| now.since(*at) < 2 * RECENT);
         self.silences
-            .retain(|endpoint, _| counters.streaks.contains_key(endpoint));
-        for (endpoint, streak) in &counters.streaks {
+            .retain(|endpoint, _| counters.unanswered_streaks.contains_key(endpoint));
+        for (endpoint, streak) in &counters.unanswered_streaks {
             self.silences
                 .entry(*endpoint)
                 .or_default()
@@ -85,7 +85,7 @@ impl TrafficWatch {
     /// Resets the count of unanswered connections where no later reply could reset it. That applies
     /// to backend addresses that get no clients or needn't reply, and to all addresses when this
     /// node has stopped serving a VIP.
-    pub(crate) fn forget_unused(&mut self, core: &Core, config: &Config) {
+    pub(crate) fn reset_stale_unanswered_counts(&mut self, core: &Core, config: &Config) {
         let served = core.vips().iter().filter(|vip| vip.gets_clients());
         let before = std::mem::replace(
             &mut self.served,
@@ -123,7 +123,7 @@ impl TrafficWatch {
     }
 
     /// Whether a connect to the backend has failed for lack of a free source port within `RECENT`.
-    pub(crate) fn lacks_ports(&self, backend: BackendId, now: Time) -> bool {
+    pub(crate) fn lacks_source_ports(&self, backend: BackendId, now: Time) -> bool {
         self.port_shortages
             .get(&backend)
             .is_some_and(|(_, at)| now.since(*at) < RECENT)
@@ -131,12 +131,12 @@ impl TrafficWatch {
 
     /// Whether the source ports for some backend may still be used up: the last shortage is so
     /// recent that closed connections can still block ports in TIME_WAIT.
-    pub(crate) fn may_lack_ports(&self, now: Time) -> bool {
+    pub(crate) fn may_lack_source_ports(&self, now: Time) -> bool {
         let mut shortages = self.port_shortages.values();
         shortages.any(|(_, at)| now.since(*at) < TIME_WAIT + RECENT)
     }
 
-    pub(crate) fn is_silent(&self, endpoint: EndpointId) -> bool {
+    pub(crate) fn is_endpoint_unresponsive(&self, endpoint: EndpointId) -> bool {
         let period = self
             .silences
             .get(&endpoint)
@@ -153,7 +153,7 @@ impl TrafficWatch {
 /// the address is reported as silent.
 #[derive(Debug, Default)]
 struct Silence {
-    streak: Streak,
+    streak: UnansweredStreak,
     period: Option<Period>,
 }
 
@@ -166,7 +166,7 @@ struct Period {
 }
 
 impl Silence {
-    fn update(&mut self, streak: Streak, now: Time) {
+    fn update(&mut self, streak: UnansweredStreak, now: Time) {
         if streak.number != self.streak.number {
             *self = Self::default();
         }

@@ -43,7 +43,7 @@ pub(crate) struct ConnectionWriter {
 }
 
 /// Starts the thread that writes the connection log.
-pub(crate) fn start(
+pub(crate) fn start_writer_thread(
     syslog: Option<SocketAddr>,
     facility: chinthe_config::Facility,
     node: &str,
@@ -58,7 +58,7 @@ pub(crate) fn start(
     let (sender, records) = mpsc::sync_channel(QUEUE);
     let missing = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&missing);
-    let write = move || write_all(&records, &counter, lines);
+    let write = move || write_records_until_closed(&records, &counter, lines);
     let thread = thread::Builder::new()
         .name("connections".into())
         .spawn(write)?;
@@ -95,7 +95,11 @@ impl Drop for ConnectionWriter {
     }
 }
 
-fn write_all(records: &Receiver<Box<ConnectionRecord>>, missing: &AtomicU64, mut lines: Lines) {
+fn write_records_until_closed(
+    records: &Receiver<Box<ConnectionRecord>>,
+    missing: &AtomicU64,
+    mut lines: Lines,
+) {
     while let Ok(first) = records.recv() {
         // Cache the backends' names for this batch, so that each one is looked up only once.
         let mut names = BTreeMap::new();
@@ -107,9 +111,9 @@ fn write_all(records: &Receiver<Box<ConnectionRecord>>, missing: &AtomicU64, mut
                     .as_str()
             });
             if record.service.log == ConnectionLog::Tcplog {
-                lines.add(&tcplog(&record, backend, Timestamp::now()), &[]);
+                lines.add(&format_tcplog_line(&record, backend, Timestamp::now()), &[]);
             } else {
-                lines.add("connection", &fields(&record, backend));
+                lines.add("connection", &log_line_fields(&record, backend));
             }
         }
         lines.flush();
@@ -124,7 +128,7 @@ fn write_all(records: &Receiver<Box<ConnectionRecord>>, missing: &AtomicU64, mut
     }
 }
 
-fn fields<'a>(
+fn log_line_fields<'a>(
     record: &'a ConnectionRecord,
     backend: Option<&'a str>,
 ) -> [(&'static str, Option<Field<'a>>); 11] {
@@ -166,7 +170,7 @@ fn backend_name(record: &ConnectionRecord, served: &Served) -> String {
 
 /// A line in the format of `HAProxy`'s `option tcplog`. Its timestamp is when the client was
 /// accepted, in UTC.
-fn tcplog(record: &ConnectionRecord, backend: Option<&str>, now: Timestamp) -> String {
+fn format_tcplog_line(record: &ConnectionRecord, backend: Option<&str>, now: Timestamp) -> String {
     let service = &record.service.name;
     let client = record.client.map_or_else(
         || "-:0".to_owned(),
@@ -185,7 +189,7 @@ fn tcplog(record: &ConnectionRecord, backend: Option<&str>, now: Timestamp) -> S
          {node}/{open}/{open}/{at_backend}/{retries} 0/0",
         total = record.duration.as_millis(),
         bytes = record.bytes.sent,
-        end = termination(record),
+        end = haproxy_termination_state(record),
         node = record.node_connections,
         open = record.service_connections,
         at_backend = record.backend_connections,
@@ -196,7 +200,7 @@ fn tcplog(record: &ConnectionRecord, backend: Option<&str>, now: Timestamp) -> S
 /// The two-letter termination state of `HAProxy`'s log for a connection. The first letter is the
 /// cause of its end. The second is the phase: for example `C` while connecting to a backend, and
 /// `D` during the data transfer.
-fn termination(record: &ConnectionRecord) -> &'static str {
+fn haproxy_termination_state(record: &ConnectionRecord) -> &'static str {
     match record.end {
         CloseReason::Closed => "--",
         CloseReason::ClientReset => "CD",
@@ -253,7 +257,7 @@ mod tests {
     fn a_tcplog_line_has_the_fields_of_haproxy() {
         let now = "2026-12-23T04:05:06.5Z".parse().expect("a time");
         assert_eq!(
-            tcplog(&record(), Some("web1"), now),
+            format_tcplog_line(&record(), Some("web1"), now),
             "192.0.2.7:50123 [23/Dec/2026:04:05:05.000] web web/web1 2/1/1500 212 -- 5/4/4/3/1 0/0"
         );
         let refused = ConnectionRecord {
@@ -262,7 +266,7 @@ mod tests {
             ..record()
         };
         assert_eq!(
-            tcplog(&refused, None, now),
+            format_tcplog_line(&refused, None, now),
             "192.0.2.7:50123 [23/Dec/2026:04:05:05.000] web web/<NOSRV> -1/-1/1500 212 SC 5/4/4/3/1 0/0"
         );
     }
@@ -271,7 +275,7 @@ mod tests {
     fn a_line_has_named_fields() {
         let record = record();
         let backend = backend_name(&record, &record.served.unwrap());
-        let fields = fields(&record, Some(&backend))
+        let fields = log_line_fields(&record, Some(&backend))
             .map(|(name, value)| format!("{name}={}", serde_json::json!(value)));
         assert_eq!(
             format!("connection {}", fields.join(" ")),

@@ -60,7 +60,7 @@ impl Closed {
 
     /// How many of these closed connections still occupy their SNAT source port, because they
     /// closed less than `TIME_WAIT` ago.
-    fn waiting(&self, now: Time) -> u64 {
+    fn count_in_time_wait(&self, now: Time) -> u64 {
         let recent = self
             .0
             .iter()
@@ -143,7 +143,7 @@ impl Forwarding {
 
     /// Recomputes what the kernel should forward, after a change of the configuration or of the
     /// backends.
-    pub(crate) fn set_services(&mut self, core: &Core, config: &Config, node: &str) {
+    pub(crate) fn recompute_desired_state(&mut self, core: &Core, config: &Config, node: &str) {
         let mut retired = std::mem::take(&mut self.desired.frontends);
         self.add_frontends(core, config, node);
         self.configured = self.desired.frontends.len();
@@ -187,7 +187,7 @@ impl Forwarding {
             let id = service.id;
             let pool = pools.get(&id).unwrap_or(&nowhere);
             let mut all_backends = BTreeSet::new();
-            for (backend, address) in core.service(id).into_iter().flat_map(endpoints) {
+            for (backend, address) in core.service(id).into_iter().flat_map(backend_addresses) {
                 // Leave out backends that are on a node of the cluster. `chinthe check` can't find
                 // all of them, because a backend can have a DNS name, and a node can have several
                 // addresses.
@@ -203,10 +203,12 @@ impl Forwarding {
                     all_backends.insert(address);
                 }
             }
-            for found in
-                self.firewall
-                    .obstructions(config, node, service, all_backends.iter().copied())
-            {
+            for found in self.firewall.obstructing_chains(
+                config,
+                node,
+                service,
+                all_backends.iter().copied(),
+            ) {
                 let key = (id, found.chain.name.clone());
                 if found.admission == Admission::Dropped
                     && obstructed.get(&key) != Some(&found.admission)
@@ -217,7 +219,7 @@ impl Forwarding {
             }
             let mut backends = chinthe_proxy::turns(pool);
             backends.retain(|backend| all_backends.contains(backend));
-            for address in frontends(service, config) {
+            for address in frontend_addresses(service, config) {
                 let owners = pool
                     .targets
                     .iter()
@@ -228,7 +230,7 @@ impl Forwarding {
                     backends: backends.clone(),
                     all_backends: all_backends.clone(),
                     has_unchecked: pool.has_unchecked,
-                    timeout: timeout(service),
+                    timeout: half_closed_timeout(service),
                 });
             }
         }
@@ -236,14 +238,14 @@ impl Forwarding {
 
     /// Clears the caches that depend on this machine's addresses and routes. Call
     /// [`recompute_desired_state`](Self::recompute_desired_state) afterwards.
-    pub(crate) fn forget_local_addresses(&mut self) {
+    pub(crate) fn clear_address_and_route_caches(&mut self) {
         self.is_local.clear();
-        self.firewall.forget_routes();
+        self.firewall.clear_cache_and_reread_interfaces();
     }
 
     /// Stores the host's firewall chains that drop packets, as the forwarder process has found
     /// them, and checks again whether they block a forwarded service.
-    pub(crate) fn set_firewall(
+    pub(crate) fn set_firewall_chains(
         &mut self,
         chains: Vec<DroppingChain>,
         core: &Core,
@@ -251,7 +253,7 @@ impl Forwarding {
         node: &str,
     ) {
         self.firewall = ForwardFirewall::new(chains);
-        self.set_services(core, config, node);
+        self.recompute_desired_state(core, config, node);
     }
 
     /// Whether the forwarder process is needed, because a configured service has
@@ -273,13 +275,13 @@ impl Forwarding {
 
     /// Stops forwarding at the service addresses (frontends) that a reload has taken out of the
     /// configuration. Until this call their rules stay, but have no backends for new connections.
-    pub(crate) fn remove_retired(&mut self) {
+    pub(crate) fn remove_unconfigured_frontends(&mut self) {
         self.desired.frontends.truncate(self.configured);
     }
 
     /// Records which VIPs this node holds. Returns whether they have changed, and with them the
     /// [connection counts](Self::connection_counts), which cover only held VIPs.
-    pub(crate) fn follow_vips(&mut self, core: &Core, config: &Config) -> bool {
+    pub(crate) fn update_held_vips(&mut self, core: &Core, config: &Config) -> bool {
         if !self.has_rules() {
             return false;
         }
@@ -294,7 +296,7 @@ impl Forwarding {
 
     /// Starts the forwarder if one is needed, and sends it the desired state when that has changed.
     /// Stops a forwarder that is not needed, without waiting for it.
-    pub(crate) fn update(
+    pub(crate) fn supervise_forwarder(
         &mut self,
         core: &Core,
         config: &Config,
@@ -302,11 +304,11 @@ impl Forwarding {
         launcher: &Launcher,
         now: Time,
     ) {
-        self.supervise_stop(launcher, now);
+        self.poll_stopping_forwarder(launcher, now);
         if self.forwarder.is_none() {
             // A new forwarder accepts only the services of the current configuration, so remove the
             // retired ones first.
-            self.remove_retired();
+            self.remove_unconfigured_frontends();
         }
         if !self.has_rules() {
             // Close the daemon's copy of this socket before the forwarder stops. Closing the last
@@ -321,24 +323,24 @@ impl Forwarding {
             }
             return;
         }
-        self.desired.longest_lease = core.timing().longest_lease();
+        self.desired.longest_lease = core.timing().max_address_lifetime();
         self.desired.peers = core.replication_peers(now);
         if !self.desired.peers.is_subset(&self.nodes) {
             self.nodes.extend(&self.desired.peers);
-            self.set_services(core, config, node);
+            self.recompute_desired_state(core, config, node);
         }
-        let connections = open(self.state.counts.iter());
+        let connections = sum_open_connections(self.state.counts.iter());
         if self.forwarder.is_some()
             && self
                 .watch
-                .take_hung(core.timing().hang_timeout, connections, now)
+                .detect_hang(core.timing().hang_timeout, connections, now)
         {
             // The kill fails only if the launcher is dead, and then this process dies too.
-            let _ = launcher.kill(Role::Forwarder);
-            self.lose("the process hangs");
+            let _ = launcher.kill_processes_with_role(Role::Forwarder);
+            self.handle_forwarder_loss("the process hangs");
         }
         if self.forwarder.is_none() && self.stopping.is_none() && now >= self.start_at {
-            self.watch.reset(now);
+            self.watch.restart_timeout(now);
             self.start_at = now + RESTART_INTERVAL;
             self.spare_owner = self.spare_owner.take().or_else(SpareOwner::open);
             match Forwarder::start(launcher, self.spare_owner.as_ref()) {
@@ -363,7 +365,7 @@ impl Forwarding {
         }
     }
 
-    fn supervise_stop(&mut self, launcher: &Launcher, now: Time) {
+    fn poll_stopping_forwarder(&mut self, launcher: &Launcher, now: Time) {
         let Some((forwarder, deadline)) = &mut self.stopping else {
             return;
         };
@@ -371,32 +373,32 @@ impl Forwarding {
             self.stopping = None;
         } else if now >= *deadline {
             // The kill fails only if the launcher is dead, and then this process dies too.
-            let _ = launcher.kill(Role::Forwarder);
+            let _ = launcher.kill_processes_with_role(Role::Forwarder);
             self.stopping = None;
         }
     }
 
     /// Returns the reports that have arrived from the forwarder process, without blocking. If the
     /// process has ended, this logs that, so that a new one is started later.
-    pub(crate) fn receive(&mut self, now: Time) -> Vec<ForwarderReport> {
+    pub(crate) fn receive_reports(&mut self, now: Time) -> Vec<ForwarderReport> {
         let Some(forwarder) = &mut self.forwarder else {
             return Vec::new();
         };
         let reason = match forwarder.receive() {
             Ok(Some(reports)) => {
                 if !reports.is_empty() {
-                    self.watch.reset(now);
+                    self.watch.restart_timeout(now);
                 }
                 return reports;
             }
             Ok(None) => "the process has ended".to_owned(),
             Err(error) => error.to_string(),
         };
-        self.lose(&reason);
+        self.handle_forwarder_loss(&reason);
         Vec::new()
     }
 
-    fn lose(&mut self, error: &str) {
+    fn handle_forwarder_loss(&mut self, error: &str) {
         Event::ForwarderLost { error }.emit();
         self.forwarder = None;
         self.sent = None;
@@ -404,7 +406,7 @@ impl Forwarding {
 
     /// Stores the state that the forwarder has reported, and adds its new connections to the
     /// totals.
-    pub(crate) fn set_state(&mut self, state: ForwarderState, now: Time) {
+    pub(crate) fn record_reported_state(&mut self, state: ForwarderState, now: Time) {
         if state.missing != self.state.missing {
             match &state.missing {
                 None => Event::ForwardingUp {}.emit(),
@@ -429,13 +431,13 @@ impl Forwarding {
             .collect();
         self.owners
             .retain(|(_, backend), _| in_use.contains(backend));
-        self.count_closed(&state.counts, now);
+        self.record_closed_connections(&state.counts, now);
         self.state = state;
     }
 
     /// Records how many forwarded connections have closed since the forwarder's previous report:
     /// those that were open then or have begun since, minus those that are open in `counts`.
-    fn count_closed(&mut self, counts: &[Count], now: Time) {
+    fn record_closed_connections(&mut self, counts: &[Count], now: Time) {
         let key = |count: &Count| (count.frontend, count.backend);
         let before = self.state.counts.iter();
         let mut closed: BTreeMap<_, _> = before.map(|count| (key(count), count.open)).collect();
@@ -444,7 +446,8 @@ impl Forwarding {
             // Replicas add to the open connections without having begun here.
             *number = (*number + count.begun).saturating_sub(count.open);
         }
-        self.closed.retain(|_, closed| closed.waiting(now) > 0);
+        self.closed
+            .retain(|_, closed| closed.count_in_time_wait(now) > 0);
         for (key, number) in closed {
             if number > 0 {
                 self.closed.entry(key).or_default().add(number, now);
@@ -454,7 +457,7 @@ impl Forwarding {
 
     /// Passes a message of the conntrack replication from the node at `from` on to this node's
     /// forwarder process.
-    pub(crate) fn deliver(&self, from: IpAddr, message: Vec<u8>) {
+    pub(crate) fn deliver_replication_message(&self, from: IpAddr, message: Vec<u8>) {
         if let Some(forwarder) = &self.forwarder {
             // If the forwarder's socket is full, the message is lost, and the peer retransmits it.
             let _ = forwarder.send(&Order::Deliver { from, message });
@@ -477,7 +480,7 @@ impl Forwarding {
 
     /// Returns the progress of the bulk syncs of conntrack entries between nodes as an input for
     /// the core, if it has changed since the last call.
-    pub(crate) fn take_transfers(&mut self) -> Option<Input> {
+    pub(crate) fn take_bulk_sync_change(&mut self) -> Option<Input> {
         let transfers = self.is_needed().then_some(&self.state.transfers);
         (transfers != self.reported.as_ref()).then(|| {
             self.reported = transfers.cloned();
@@ -487,7 +490,7 @@ impl Forwarding {
 
     /// The forwarder's connection counts for the VIPs that this node holds now. The daemon filters
     /// them itself, because a busy forwarder notices a move seconds later.
-    fn own_counts(&self) -> impl Iterator<Item = &Count> {
+    fn counts_of_held_vips(&self) -> impl Iterator<Item = &Count> {
         self.state
             .counts
             .iter()
@@ -496,9 +499,9 @@ impl Forwarding {
 
     /// For each service and backend, how many connections the kernel has begun to forward on this
     /// node, and how many are open at the VIPs that this node holds.
-    pub(crate) fn counts(&self) -> Forwarded {
+    pub(crate) fn connection_counts(&self) -> Forwarded {
         let mut counts = self.begun.clone();
-        for count in self.own_counts() {
+        for count in self.counts_of_held_vips() {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
                 counts.0.entry(*owner).or_default().open += count.open;
             }
@@ -522,7 +525,8 @@ impl Forwarding {
                 .missing
                 .as_ref()
                 .map(|missing| missing.reason.clone()),
-            replicas: open(self.state.counts.iter()) - open(self.own_counts()),
+            replicas: sum_open_connections(self.state.counts.iter())
+                - sum_open_connections(self.counts_of_held_vips()),
             unconfirmed: self.state.unconfirmed,
             delay_microseconds: self.state.delay.as_micros() as u64,
         })
@@ -557,12 +561,14 @@ impl Forwarding {
                 address,
             })
         });
-        let crowded = self.crowded_backends(now).filter_map(|crowded| {
-            Some(Problem::FewSourcePorts {
-                backend: core.backend(crowded.backend)?.into(),
-                vip: Some(crowded.vip),
-            })
-        });
+        let crowded = self
+            .backends_short_of_snat_ports(now)
+            .filter_map(|crowded| {
+                Some(Problem::FewSourcePorts {
+                    backend: core.backend(crowded.backend)?.into(),
+                    vip: Some(crowded.vip),
+                })
+            });
         let obstructed = self
             .obstructions
             .iter()
@@ -586,7 +592,7 @@ impl Forwarding {
 
     /// The services with `forward = "kernel"` whose packets to at least one backend the host's
     /// firewall drops.
-    pub(super) fn blocked_services(&self) -> impl Iterator<Item = ServiceId> {
+    pub(super) fn services_blocked_by_firewall(&self) -> impl Iterator<Item = ServiceId> {
         let dropped = self
             .obstructions
             .iter()
@@ -596,13 +602,16 @@ impl Forwarding {
 
     /// The backends for which the kernel is running out of SNAT source ports at an address of a VIP
     /// that this node holds.
-    pub(super) fn crowded_backends(&self, now: Time) -> impl Iterator<Item = CrowdedBackend> {
+    pub(super) fn backends_short_of_snat_ports(
+        &self,
+        now: Time,
+    ) -> impl Iterator<Item = CrowdedBackend> {
         let mut users = BTreeMap::new();
         for count in &self.state.counts {
             users.insert((count.frontend, count.backend), count.open);
         }
         for (key, closed) in &self.closed {
-            *users.entry(*key).or_default() += closed.waiting(now);
+            *users.entry(*key).or_default() += closed.count_in_time_wait(now);
         }
         // Services with the same VIP and the same backend share their source ports.
         let mut used = BTreeMap::new();
@@ -657,12 +666,12 @@ impl Forwarding {
 }
 
 /// The total number of open connections in `counts`.
-fn open<'a>(counts: impl Iterator<Item = &'a Count>) -> u64 {
+fn sum_open_connections<'a>(counts: impl Iterator<Item = &'a Count>) -> u64 {
     counts.map(|count| count.open).sum()
 }
 
 /// The addresses of all backends of `service`, each with the id of its backend.
-fn endpoints(service: &core::Service) -> impl Iterator<Item = (BackendId, SocketAddr)> {
+fn backend_addresses(service: &core::Service) -> impl Iterator<Item = (BackendId, SocketAddr)> {
     service.backends().iter().flat_map(|backend| {
         backend
             .endpoints()
@@ -674,7 +683,7 @@ fn endpoints(service: &core::Service) -> impl Iterator<Item = (BackendId, Socket
 
 /// The idle timeout for a service's half-closed forwarded connections. `None` if the service has
 /// the default timeouts.
-fn timeout(service: &Service) -> Option<Duration> {
+fn half_closed_timeout(service: &Service) -> Option<Duration> {
     service
         .has_idle_timeout
         .then(|| service.timeout.client.max(service.timeout.server))
@@ -682,11 +691,11 @@ fn timeout(service: &Service) -> Option<Duration> {
 
 /// The addresses at which clients connect to `service`: the VIP addresses that its `listen` entries
 /// cover, each with the port. A wildcard entry covers all VIPs of its IP version.
-fn frontends(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
+fn frontend_addresses(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
     config
         .vip_addresses()
         .into_iter()
-        .flat_map(|vip| chinthe_core::paths::addresses_at(vip, &service.listen))
+        .flat_map(|vip| chinthe_core::paths::listening_addresses_at(vip, &service.listen))
         .collect()
 }
 
@@ -721,7 +730,7 @@ mod tests {
             );
         }
         let mut forwarding = Forwarding::new(1);
-        forwarding.set_services(&core, &config, &identity.name);
+        forwarding.recompute_desired_state(&core, &config, &identity.name);
         let backends: Vec<SocketAddr> = [
             "198.51.100.1:8080",
             "198.51.100.2:8080",
@@ -767,7 +776,7 @@ mod tests {
             Time::ZERO,
         );
         let mut forwarding = Forwarding::new(1);
-        forwarding.set_services(&core, &config, &identity.name);
+        forwarding.recompute_desired_state(&core, &config, &identity.name);
         for (open, is_held, expected) in [
             (19_999, true, false),
             (20_000, true, true),
@@ -792,7 +801,7 @@ mod tests {
                 counts,
                 ..ForwarderState::default()
             };
-            forwarding.set_state(state, Time::ZERO);
+            forwarding.record_reported_state(state, Time::ZERO);
             let problems = forwarding.problems(&core, Time::ZERO);
             let is_named = matches!(
                 &problems[..], [Problem::FewSourcePorts { backend, .. }] if backend.to_string() == "dns/a"
@@ -830,8 +839,11 @@ mod tests {
                 }],
                 ..ForwarderState::default()
             };
-            forwarding.set_state(state, now);
-            let is_crowded = forwarding.crowded_backends(now).next().is_some();
+            forwarding.record_reported_state(state, now);
+            let is_crowded = forwarding
+                .backends_short_of_snat_ports(now)
+                .next()
+                .is_some();
             assert_eq!(is_crowded, expected, "after {second} s");
         }
     }
@@ -858,8 +870,8 @@ mod tests {
                 counts,
                 ..ForwarderState::default()
             };
-            forwarding.set_state(state, Time::ZERO);
-            let traffic = forwarding.counts().0[&owner];
+            forwarding.record_reported_state(state, Time::ZERO);
+            let traffic = forwarding.connection_counts().0[&owner];
             ((traffic.begun, traffic.open), forwarding.owners.len())
         };
         assert_eq!(report(&[(2, 2)]), ((2, 2), 1));

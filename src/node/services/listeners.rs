@@ -32,20 +32,20 @@ pub(crate) struct ProxyListeners {
 impl ProxyListeners {
     pub(crate) fn new(config: &Config, failures: Failures) -> Self {
         Self {
-            configured: listeners::configured(config).collect(),
+            configured: listeners::configured_listeners(config).collect(),
             failures,
             ..Self::default()
         }
     }
 
     pub(super) fn set_config(&mut self, config: &Config) {
-        self.configured = listeners::configured(config).collect();
+        self.configured = listeners::configured_listeners(config).collect();
         self.failures
             .retain(|listener, _| self.configured.contains(listener));
     }
 
     /// All listeners that are configured or still open. A reload doesn't have to open these.
-    pub(crate) fn in_use(&self) -> BTreeSet<Listener> {
+    pub(crate) fn configured_or_open(&self) -> BTreeSet<Listener> {
         &self.configured | &self.open
     }
 
@@ -53,11 +53,11 @@ impl ProxyListeners {
     pub(crate) fn missing_ports(&self) -> Ports {
         self.configured
             .difference(&self.open)
-            .map(Listener::port)
+            .map(Listener::transport_and_address)
             .collect()
     }
 
-    pub(super) fn has_retired(&self) -> bool {
+    pub(super) fn has_open_unconfigured_listener(&self) -> bool {
         !self.open.is_subset(&self.configured)
     }
 
@@ -101,7 +101,7 @@ impl ProxyListeners {
     /// Tries to open the configured listeners that are not open, on another thread and at most once
     /// per `RETRY_INTERVAL`. Returns the new sockets when such an attempt has ended, otherwise
     /// `None`.
-    pub(super) fn retry(
+    pub(super) fn retry_missing_listeners(
         &mut self,
         config: &Config,
         launcher: &Arc<Launcher>,
@@ -120,11 +120,15 @@ impl ProxyListeners {
             self.retry_at = now + RETRY_INTERVAL;
             let (missing, own): (_, Ports) = (
                 &self.configured - &self.open,
-                self.open.iter().map(Listener::port).collect(),
+                self.open
+                    .iter()
+                    .map(Listener::transport_and_address)
+                    .collect(),
             );
             let settings = config.proxy.clone();
             let launcher = Arc::clone(launcher);
-            let open = move || listeners::open_free(missing, &own, &settings, &launcher);
+            let open =
+                move || listeners::open_where_port_is_free(missing, &own, &settings, &launcher);
             self.thread = thread::Builder::new()
                 .name("listeners".into())
                 .spawn(open)
@@ -144,7 +148,7 @@ mod tests {
         let two_listeners = chinthe_config::example()
             .replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
         let (before, .., core) = example::started(&two_listeners);
-        let open = listeners::configured(&before).collect();
+        let open = listeners::configured_listeners(&before).collect();
         let mut listeners = ProxyListeners {
             open,
             ..ProxyListeners::default()
@@ -152,7 +156,7 @@ mod tests {
         listeners.set_config(&example::node().0);
         assert_eq!(listeners.reconcile(Opened::new(), 1, |_| true).closed, []);
         assert_eq!(
-            listeners.in_use().len(),
+            listeners.configured_or_open().len(),
             2,
             "a listener that is kept is still in use"
         );

@@ -98,14 +98,14 @@ impl Services {
 
     /// Applies the configuration of `node` to the proxy and to the kernel's forwarding. `opened`
     /// has the sockets of the listeners that this configuration adds.
-    pub(crate) fn apply(&mut self, opened: Opened, core: &Core, node: &Node, now: Time) {
+    pub(crate) fn apply_config(&mut self, opened: Opened, core: &Core, node: &Node, now: Time) {
         self.overlap_until = Some(now + OVERLAP);
         self.listeners.set_config(&node.config);
-        self.replan(opened, core, node);
-        self.update_pools(core, node);
+        self.reconfigure_proxy(opened, core, node);
+        self.update_backend_pools(core, node);
     }
 
-    fn replan(&mut self, opened: Opened, core: &Core, node: &Node) {
+    fn reconfigure_proxy(&mut self, opened: Opened, core: &Core, node: &Node) {
         let services = &node.config.services;
         let is_forwarded = |listener: &Listener| {
             node.config
@@ -113,12 +113,12 @@ impl Services {
                 .any(|service| service.id == listener.service)
         };
         let keep = |listener: &Listener| self.overlap_until.is_some() && is_forwarded(listener);
-        let before = self.listeners.in_use();
+        let before = self.listeners.configured_or_open();
         let listeners = self
             .listeners
             .reconcile(opened, self.proxy.loop_counts().len(), keep);
         if before
-            .difference(&self.listeners.in_use())
+            .difference(&self.listeners.configured_or_open())
             .any(|closed| closed.transport == Transport::Udp)
         {
             self.old_daemons.close_udp_listeners();
@@ -126,17 +126,17 @@ impl Services {
         let plan = Plan::new(services);
         self.forwarding.begun.forget_removed(&plan);
         self.old_daemons.relayed.forget_removed(&plan);
-        self.count_other_connections();
+        self.pass_external_counts_to_proxy();
         self.proxy.replan(plan, core.pools(), listeners);
     }
 
-    pub(crate) fn update_pools(&mut self, core: &Core, node: &Node) {
+    pub(crate) fn update_backend_pools(&mut self, core: &Core, node: &Node) {
         let started_at = clock::now();
         let pools = core.pools();
-        self.old_daemons.set_pools(&pools);
+        self.old_daemons.send_backend_pools(&pools);
         self.proxy.set_pools(pools);
         self.forwarding
-            .set_services(core, &node.config, &node.identity.name);
+            .recompute_desired_state(core, &node.config, &node.identity.name);
         let pause = (clock::now().since(started_at) * POOLS_PAUSE_FACTOR).min(LONGEST_POOLS_PAUSE);
         self.has_outdated_pools = false;
         self.may_update_pools_at = started_at + pause;
@@ -144,25 +144,25 @@ impl Services {
 
     /// When the pools (each service's usable backends) have to be passed to the proxy next. `None`
     /// if they are up to date.
-    pub(crate) fn pools_deadline(&self) -> Option<Time> {
+    pub(crate) fn next_pool_update_at(&self) -> Option<Time> {
         self.has_outdated_pools.then_some(self.may_update_pools_at)
     }
 
     /// When the control loop has to wake up next to update the proxy's backend pools, or to read
     /// the first report of an old daemon after an upgrade. `None` if neither is pending.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        let deadlines = [self.pools_deadline(), self.old_daemons.deadline()];
+        let deadlines = [self.next_pool_update_at(), self.old_daemons.deadline()];
         deadlines.into_iter().flatten().min()
     }
 
     /// Divides this node's shares of the backends' `max_connections` between the proxy and the old
     /// daemons that still run after an upgrade. Returns the number of clients at each backend as an
     /// input, if the core has asked for it.
-    pub(crate) fn exchange_shares(&mut self, core: &Core) -> Option<Input> {
+    pub(crate) fn distribute_backend_shares(&mut self, core: &Core) -> Option<Input> {
         if !self.has_outdated_shares && !self.owes_loads {
             return None;
         }
-        let loads = self.old_daemons.divide_shares(core, &self.proxy)?;
+        let loads = self.old_daemons.divide_backend_shares(core, &self.proxy)?;
         self.has_outdated_shares = false;
         std::mem::take(&mut self.owes_loads).then_some(Input::BackendLoads(loads))
     }
@@ -170,8 +170,17 @@ impl Services {
     /// Does the periodic work for the services: detects hung proxy workers, retries listeners that
     /// could not be opened, reads the reports of old daemons, and starts, updates or stops the
     /// forwarder process.
-    pub(crate) fn update(&mut self, core: &Core, node: &Node, launcher: &Arc<Launcher>, now: Time) {
-        match self.workers.update(&self.proxy.loop_counts(), now) {
+    pub(crate) fn supervise_components(
+        &mut self,
+        core: &Core,
+        node: &Node,
+        launcher: &Arc<Launcher>,
+        now: Time,
+    ) {
+        match self
+            .workers
+            .detect_hang_or_recovery(&self.proxy.loop_counts(), now)
+        {
             Some(true) => Event::WorkerResumed {}.emit(),
             Some(false) => Event::WorkerStuck {}.emit(),
             None => {}
@@ -181,27 +190,27 @@ impl Services {
             .take_if(|until| now >= *until && !self.forwarding.is_starting())
             .is_some()
         {
-            self.forwarding.remove_retired();
-            if self.listeners.has_retired() {
-                self.replan(Opened::new(), core, node);
+            self.forwarding.remove_unconfigured_frontends();
+            if self.listeners.has_open_unconfigured_listener() {
+                self.reconfigure_proxy(Opened::new(), core, node);
             }
         }
         if let Some(opened) = self
             .listeners
-            .retry(&node.config, launcher, now)
+            .retry_missing_listeners(&node.config, launcher, now)
             .filter(|opened| !opened.is_empty())
         {
-            self.replan(opened, core, node);
+            self.reconfigure_proxy(opened, core, node);
         }
-        let has_moved = self.forwarding.follow_vips(core, &node.config);
-        let has_reports = self.old_daemons.update(now);
+        let has_moved = self.forwarding.update_held_vips(core, &node.config);
+        let has_reports = self.old_daemons.read_reports_if_due(now);
         self.has_outdated_shares |= has_reports;
         if has_reports || has_moved {
-            self.has_outdated_pools |= self.old_daemons.need_pools();
-            self.count_other_connections();
+            self.has_outdated_pools |= self.old_daemons.has_daemon_without_pools();
+            self.pass_external_counts_to_proxy();
         }
         self.forwarding
-            .update(core, &node.config, &node.identity.name, launcher, now);
+            .supervise_forwarder(core, &node.config, &node.identity.name, launcher, now);
         if now >= self.clients_due {
             self.update_client_history(now);
         }
@@ -216,7 +225,7 @@ impl Services {
         let forwarded = self.forwarding.frontends_with_connections();
         let forwarded = forwarded.map(|address| (Transport::Tcp, address));
         for (transport, address) in self.proxy.take_used_frontends().chain(forwarded) {
-            self.clients.record(transport, address, now);
+            self.clients.record_port_use(transport, address, now);
         }
         for (service, address) in self.proxy.take_client_sample() {
             self.clients.record_client(service, address, now);
@@ -225,7 +234,7 @@ impl Services {
 
     /// Returns an input for the core for each service for which this node has started or stopped
     /// accepting clients.
-    pub(crate) fn listening_changes(&self, core: &Core, node: &Node) -> Vec<Input> {
+    pub(crate) fn listening_state_changes(&self, core: &Core, node: &Node) -> Vec<Input> {
         let changes = node.config.services.iter().filter_map(|configured| {
             let service = core.service(configured.id)?;
             let listening = match configured.forward {
@@ -252,14 +261,16 @@ impl Services {
 
     /// Passes the counts of the kernel's forwarded connections and of old daemons' connections to
     /// the proxy, so that status and metrics include them.
-    pub(crate) fn count_other_connections(&self) {
-        self.proxy
-            .set_forwarded(self.old_daemons.add_traffic(self.forwarding.counts()));
+    pub(crate) fn pass_external_counts_to_proxy(&self) {
+        self.proxy.set_forwarded(
+            self.old_daemons
+                .add_traffic_to(self.forwarding.connection_counts()),
+        );
     }
 
     /// Starts to count the open connections whose destination is one of the `addresses` of a VIP.
     /// `take_finished_connection_counts` returns the result.
-    pub(crate) fn count_connections(&mut self, vip: VipId, addresses: &[IpAddr]) {
+    pub(crate) fn start_counting_connections(&mut self, vip: VipId, addresses: &[IpAddr]) {
         self.counts
             .insert(vip, (self.proxy.count_connections(addresses), None));
     }
@@ -276,13 +287,13 @@ impl Services {
     /// Removes the finished counts of the open connections to VIPs, and returns each as an input
     /// for the core. Old daemons, which still run after an upgrade, don't report their connections
     /// by VIP, so all of theirs count for every VIP.
-    pub(crate) fn take_counts(&mut self) -> Vec<Input> {
+    pub(crate) fn take_finished_connection_counts(&mut self) -> Vec<Input> {
         let mut inputs = Vec::new();
         self.counts.retain(|&vip, (count, local)| {
             let Some((own, local)) = count.result().zip(*local) else {
                 return true;
             };
-            let connections = own + local + self.old_daemons.connections();
+            let connections = own + local + self.old_daemons.count_open_connections();
             inputs.push(Input::ConnectionsCounted { vip, connections });
             false
         });

@@ -13,12 +13,12 @@ use crate::setup::Node;
 use crate::setup::settings::path_check_settings;
 use chinthe_config::{self as config, Active, Announce, Config};
 use chinthe_core::paths::{
-    Check, Clients, Host, Outcome, Path, Source, Way, addresses_at, own_port,
+    Check, Clients, Host, Outcome, Path, Source, Way, listening_addresses_at, port_id_at_node,
 };
 use chinthe_core::{Core, Holder, Indicator, Input, ListenerState, PortId, ServiceId, Time, VipId};
 use chinthe_health::{PathCheck, PathOutcome, PathSource};
 use chinthe_privileged::forwarding::conntrack_setting;
-use chinthe_privileged::probes::{last_served, tcp_listeners};
+use chinthe_privileged::probes::{tcp_listeners, time_since_last_client_data};
 use chinthe_proxy::Proxy;
 use chinthe_report::status::{
     CheckedPath, Excerpt, PathError, PathFault, Problem, local_port_name,
@@ -76,7 +76,7 @@ impl Paths {
     /// Collects the facts with which the core plans and judges path checks (test connections
     /// between nodes): this host's listeners, routes and conntrack table once per `HOST_INTERVAL`,
     /// and the ports at which real clients were served.
-    pub(crate) fn read_host(
+    pub(crate) fn collect_path_check_inputs(
         &mut self,
         core: &Core,
         Node {
@@ -89,32 +89,32 @@ impl Paths {
         let is_due = now >= self.host_due;
         let mut inputs = Vec::new();
         if is_due {
-            self.full_table = full_table();
+            self.full_table = conntrack_size_if_full();
             self.host_due = now + HOST_INTERVAL;
             proxy.maintain_source_ports();
             let sample = Sample {
                 listeners: tcp_listeners().unwrap_or_default(),
                 loads: proxy.loads(),
-                blocked: forwarding.blocked_services().collect(),
+                blocked: forwarding.services_blocked_by_firewall().collect(),
                 crowded: forwarding
-                    .crowded_backends(now)
+                    .backends_short_of_snat_ports(now)
                     .map(|crowded| crowded.service)
                     .collect(),
             };
-            let listeners = self.ports.update(sample, config, now);
+            let listeners = self.ports.update_listener_states(sample, config, now);
             self.lacks_listener = listeners
                 .0
                 .values()
                 .any(|state| *state == ListenerState::Missing);
             inputs.push(Input::Host(Host {
                 is_table_full: self.full_table.is_some(),
-                full_vips: self.ports.full_vips(&listeners, config),
+                full_vips: self.ports.vips_with_full_ports(&listeners, config),
                 listeners,
-                other_address: other_address(config, identity.address),
-                ..try_routes(core, config)
+                other_address: own_address_of_other_ip_version(config, identity.address),
+                ..look_up_path_check_routes(core, config)
             }));
         }
-        let is_watched = core.paths().watches_clients();
+        let is_watched = core.path_checks().needs_served_ports_report();
         let local_ports = std::mem::take(&mut self.served_local_ports);
         if is_due || is_watched {
             let total = proxy.loads().values().map(|load| load.connections).sum();
@@ -125,11 +125,11 @@ impl Paths {
                 .filter(|client| client.source != client.frontend.ip() && is_remote(client.source));
             let remote = remote.map(|client| (client.service, client.frontend));
             let local = local_ports.into_iter().map(|at| (ServiceId::default(), at));
-            let silent: BTreeSet<IpAddr> = core.silent_addresses().collect();
+            let silent: BTreeSet<IpAddr> = core.unreachable_held_addresses().collect();
             let mut report = Clients {
                 total,
                 served: BTreeSet::new(),
-                last_served: self.read_activity(&silent, config, proxy, now),
+                last_served: self.read_client_activity(&silent, config, proxy, now),
             };
             for (service, at) in remote.chain(local) {
                 report.served.insert(PortId::new(service, at));
@@ -145,7 +145,7 @@ impl Paths {
     /// For each of the `silent` addresses (VIPs of this node at which test connections get no
     /// reply), how long ago a real client was last served there. Addresses without such a client
     /// are left out. The result is empty if the last call was less than `ACTIVITY_INTERVAL` ago.
-    fn read_activity(
+    fn read_client_activity(
         &mut self,
         silent: &BTreeSet<IpAddr>,
         config: &Config,
@@ -159,7 +159,7 @@ impl Paths {
             return BTreeMap::new();
         }
         self.activity_due = now + ACTIVITY_INTERVAL;
-        let mut ages = last_served(silent, is_remote).unwrap_or_default();
+        let mut ages = time_since_last_client_data(silent, is_remote).unwrap_or_default();
         // The clients of these services have no socket. Their counters don't tell the VIPs apart.
         let services = config.services.iter().filter(|service| {
             service.transport == config::Transport::Udp
@@ -172,7 +172,11 @@ impl Paths {
                 .map_or(0, |counters| counters.bytes.sent);
             let before = self.sent_bytes.insert(service.id, sent);
             if before.is_some_and(|before| before < sent) {
-                let is_served = |ip: &&IpAddr| addresses_at(**ip, &service.listen).next().is_some();
+                let is_served = |ip: &&IpAddr| {
+                    listening_addresses_at(**ip, &service.listen)
+                        .next()
+                        .is_some()
+                };
                 ages.extend(
                     silent
                         .iter()
@@ -187,13 +191,13 @@ impl Paths {
     /// Returns the order that is due for the guard process about the clients at `local_ports`:
     /// `Some(true)` to record and report them, `Some(false)` to stop that, and `None` if no order
     /// is due.
-    pub(crate) fn take_watch_order(
+    pub(crate) fn take_client_recording_order(
         &mut self,
         core: &Core,
         config: &Config,
         now: Time,
     ) -> Option<bool> {
-        if !core.paths().watches_clients()
+        if !core.path_checks().needs_served_ports_report()
             || config.vips.iter().all(|vip| vip.local_ports.is_empty())
         {
             return self.watched_at.take().map(|_| false);
@@ -211,7 +215,12 @@ impl Paths {
     /// Whether the guard process has to list the firewall chains that drop packets now, because
     /// other nodes' test connections to this node fail without another known cause. Also schedules
     /// the next listing.
-    pub(crate) fn are_chains_due(&mut self, core: &Core, config: &Config, now: Time) -> bool {
+    pub(crate) fn is_firewall_listing_due(
+        &mut self,
+        core: &Core,
+        config: &Config,
+        now: Time,
+    ) -> bool {
         if now < self.search_due {
             return false;
         }
@@ -222,8 +231,9 @@ impl Paths {
                 (Way::Backend { .. }, Outcome::Fails(_))
             )
         };
-        let has_other_cause = self.lacks_listener || core.paths().outcomes().any(misses_backend);
-        if has_other_cause || !core.is_unreachable() {
+        let has_other_cause =
+            self.lacks_listener || core.path_checks().outcomes().any(misses_backend);
+        if has_other_cause || !core.seems_unreachable() {
             self.dropping_chains = Vec::new();
             self.chains_due = now;
             return false;
@@ -231,7 +241,9 @@ impl Paths {
         let is_due = now >= self.chains_due;
         if is_due {
             self.chains_due = now + CHAINS_INTERVAL;
-            self.failing_ports = failing_ports(core, config).into_iter().collect();
+            self.failing_ports = ports_failing_path_checks(core, config)
+                .into_iter()
+                .collect();
         }
         is_due
     }
@@ -242,9 +254,9 @@ impl Paths {
         main_source: impl Fn(ServiceId) -> Option<chinthe_proxy::Source>,
     ) -> Vec<Problem> {
         let failures = core
-            .paths()
+            .path_checks()
             .outcomes()
-            .filter_map(|(path, outcome)| fault(path, outcome, core));
+            .filter_map(|(path, outcome)| path_fault_from_outcome(path, outcome, core));
         let chains = Some(&self.dropping_chains[..]).filter(|chains| !chains.is_empty());
         let faults = failures.chain(chains.map(|chains| PathFault::Firewall {
             // Remove duplicate names, because the IPv4 and IPv6 tables have chains with the same
@@ -254,25 +266,23 @@ impl Paths {
         }));
         let mut problems: Vec<_> = faults.map(|fault| Problem::PathFails { fault }).collect();
         problems.extend(self.ports.problems(main_source));
-        problems.extend(
-            core.paths()
-                .blocked()
-                .filter_map(|(path, are_clients_seen)| {
-                    Some(Problem::PathCheckBlocked {
-                        service: checked_name(path, core)?,
-                        address: path.address,
-                        are_clients_seen,
-                    })
-                }),
-        );
+        problems.extend(core.path_checks().checks_blocked_by_firewall().filter_map(
+            |(path, are_clients_seen)| {
+                Some(Problem::PathCheckBlocked {
+                    service: checked_service_name(path, core)?,
+                    address: path.address,
+                    are_clients_seen,
+                })
+            },
+        ));
         for vip in core.vips() {
             let name = || vip.name().to_owned();
-            if vip.is_marked() {
+            if vip.has_failed_in_last_hold() {
                 problems.push(Problem::PathAvoided { vip: name() });
             }
             // A closed port is reported by the node that checks it. Backends and checks have
             // problems of their own.
-            let mut lost = BTreeSet::from_iter(vip.lost_listeners());
+            let mut lost = BTreeSet::from_iter(vip.listeners_missing_since_last_hold());
             lost.extend(core.unchecked_missing_listeners(vip));
             let lost = lost.into_iter().map(Indicator::Listener);
             let unproven = lost.filter(|listener| !vip.own_failures().contains(listener));
@@ -310,7 +320,7 @@ impl Paths {
     }
 }
 
-fn failing_ports(core: &Core, config: &Config) -> BTreeSet<String> {
+fn ports_failing_path_checks(core: &Core, config: &Config) -> BTreeSet<String> {
     // The checks of this node's own addresses have the unspecified ones in their ids.
     let any = vec![IpAddr::from([0_u8; 4]), IpAddr::from([0_u8; 16])];
     let ips = [any, config.vip_addresses()].concat();
@@ -326,10 +336,11 @@ fn failing_ports(core: &Core, config: &Config) -> BTreeSet<String> {
         .flat_map(|vip| &vip.local_ports)
         .map(|port| (ServiceId::default(), *port, "tcp"));
     let failing = of_services.chain(local).filter(|(id, port, protocol)| {
-        let is_failing = |port| core.paths().is_failing(port);
+        let is_failing = |port| core.path_checks().is_own_port_failing(port);
         let mut addresses = ips.iter().map(|ip| SocketAddr::new(*ip, *port));
         addresses.any(|at| {
-            is_failing(PortId::new(*id, at)) || *protocol == "tcp" && is_failing(own_port(None, at))
+            is_failing(PortId::new(*id, at))
+                || *protocol == "tcp" && is_failing(port_id_at_node(None, at))
         })
     });
     failing
@@ -339,7 +350,7 @@ fn failing_ports(core: &Core, config: &Config) -> BTreeSet<String> {
 
 /// Converts a path check (a test connection to a service) that the core has planned into an order
 /// for the `health` thread. `None` if a reload has removed its service.
-pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
+pub(crate) fn path_check_for_health_thread(check: Check, config: &Config) -> Option<PathCheck> {
     let Check {
         path,
         source,
@@ -382,7 +393,7 @@ pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
 }
 
 /// Converts the result of a path check from the `health` thread into the core's type.
-pub(crate) fn outcome(outcome: &PathOutcome) -> Outcome {
+pub(crate) fn to_core_outcome(outcome: &PathOutcome) -> Outcome {
     match outcome {
         PathOutcome::Works => Outcome::Works,
         PathOutcome::Lossy => Outcome::Lossy,
@@ -394,15 +405,15 @@ pub(crate) fn outcome(outcome: &PathOutcome) -> Outcome {
 
 /// Whether this node's test connections (path checks) to the VIP `id` succeed, by the name of the
 /// checked service or local port.
-pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<String, bool> {
+pub(crate) fn path_check_results_of_vip(core: &Core, id: VipId) -> BTreeMap<String, bool> {
     let mut results = BTreeMap::new();
     for (path, outcome) in core
-        .paths()
+        .path_checks()
         .outcomes()
         .filter(|(_, outcome)| !matches!(outcome, Outcome::Impossible | Outcome::Full))
     {
         if matches!(path.way, Way::Vip { vip, .. } | Way::Ring { vip, .. } | Way::Router { vip } if vip == id)
-            && let Some(service) = checked_name(path, core)
+            && let Some(service) = checked_service_name(path, core)
         {
             *results.entry(service).or_insert(true) &=
                 matches!(outcome, Outcome::Works | Outcome::Blocked { .. });
@@ -413,14 +424,14 @@ pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<String, bool> {
 
 /// The name of the service that a path check connects to or, if another local program serves the
 /// port, a name for that port. `None` if the service no longer exists.
-fn checked_name(path: &Path, core: &Core) -> Option<String> {
+fn checked_service_name(path: &Path, core: &Core) -> Option<String> {
     match path.service {
         Some(id) => Some(core.service(id)?.name().into()),
         None => Some(local_port_name(path.address.port())),
     }
 }
 
-fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
+fn path_fault_from_outcome(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
     let error = match outcome {
         Outcome::Works | Outcome::Blocked { .. } | Outcome::Full | Outcome::Impossible => {
             return None;
@@ -458,7 +469,7 @@ fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
         Way::Backend { source, .. } => CheckedPath::Backend { source },
     };
     Some(PathFault::Check {
-        service: checked_name(checked, core)?,
+        service: checked_service_name(checked, core)?,
         address: checked.address,
         path,
         error,
@@ -469,7 +480,7 @@ fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
 /// their connections with other nodes (the VIP's ring). Returns a source address for the test
 /// connections to each such address, and the addresses that lack the default route that
 /// `active = "all"` needs.
-fn try_routes(core: &Core, config: &Config) -> Host {
+fn look_up_path_check_routes(core: &Core, config: &Config) -> Host {
     let has_ring = |vip: &&config::Vip| {
         vip.active == Active::All
             || core
@@ -492,9 +503,9 @@ fn try_routes(core: &Core, config: &Config) -> Host {
         let checked = services
             .iter()
             .chain(&local)
-            .flat_map(|service| service.frontends(&addresses));
+            .flat_map(|service| service.addresses_to_check_at_vip(&addresses));
         for ip in checked.map(|at| at.ip()).collect::<BTreeSet<_>>() {
-            let by_default_route = source_for(spread_check::foreign_address(ip));
+            let by_default_route = source_address_for(spread_check::foreign_address(ip));
             let has_default_route = by_default_route.is_some();
             // On a node that doesn't hold the VIP, the lookup misses the VIP's own routes.
             let brings_route = vip
@@ -508,13 +519,13 @@ fn try_routes(core: &Core, config: &Config) -> Host {
             // The route to the VIP itself is local, so ask for the source address towards a
             // neighbouring address, the default route or another node instead.
             let address = match vip.announce {
-                Announce::Arp => neighbours_of(ip)
+                Announce::Arp => neighbouring_addresses(ip)
                     .filter(|ip| !vips.contains(ip))
-                    .find_map(source_for),
+                    .find_map(source_address_for),
                 Announce::Route => by_default_route.or_else(|| {
                     members
                         .filter(|member| member.is_ipv4() == ip.is_ipv4())
-                        .find_map(source_for)
+                        .find_map(source_address_for)
                 }),
             };
             let address = address.filter(|address| !vips.contains(address));
@@ -531,33 +542,33 @@ fn try_routes(core: &Core, config: &Config) -> Host {
 /// This node's own address in the other IP version than `node_address`: the source address that the
 /// kernel chooses for the neighbours of the first VIP of that version. `None` if there is no such
 /// VIP or no usable address.
-fn other_address(config: &Config, node_address: IpAddr) -> Option<IpAddr> {
+fn own_address_of_other_ip_version(config: &Config, node_address: IpAddr) -> Option<IpAddr> {
     let vips = config.vip_addresses();
     let is_vip = |ip: &IpAddr| vips.contains(ip);
     let vip = *vips
         .iter()
         .find(|ip| ip.is_ipv4() != node_address.is_ipv4())?;
-    let own = neighbours_of(vip)
+    let own = neighbouring_addresses(vip)
         .filter(|ip| !is_vip(ip))
-        .find_map(source_for)?;
+        .find_map(source_address_for)?;
     let is_link_local = matches!(own, IpAddr::V6(ip) if ip.is_unicast_link_local());
     (!is_vip(&own) && !is_link_local).then_some(own)
 }
 
 /// Whether the address `client` belongs to another machine than this one.
 fn is_remote(client: IpAddr) -> bool {
-    source_for(client) != Some(client)
+    source_address_for(client) != Some(client)
 }
 
 /// The source address that the kernel chooses for packets to `target`. `None` without a route.
-fn source_for(target: IpAddr) -> Option<IpAddr> {
+fn source_address_for(target: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((any_address(target), 0)).ok()?;
     socket.connect((target, spread_check::PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
 /// The eight addresses that differ from `address` in a single bit of the last byte.
-fn neighbours_of(address: IpAddr) -> impl Iterator<Item = IpAddr> {
+fn neighbouring_addresses(address: IpAddr) -> impl Iterator<Item = IpAddr> {
     (0..8).map(move |bit| match address {
         IpAddr::V4(address) => IpAddr::V4((address.to_bits() ^ 1 << bit).into()),
         IpAddr::V6(address) => IpAddr::V6((address.to_bits() ^ 1 << bit).into()),
@@ -566,7 +577,7 @@ fn neighbours_of(address: IpAddr) -> impl Iterator<Item = IpAddr> {
 
 /// The size of the kernel's table of tracked connections, if it is full. Some entries expire all
 /// the time, so 99 % count as full.
-fn full_table() -> Option<u64> {
+fn conntrack_size_if_full() -> Option<u64> {
     let count = conntrack_setting("nf_conntrack_count").filter(|count| *count > 0)?;
     conntrack_setting("nf_conntrack_max").filter(|size| *size > 0 && count >= size - size / 100)
 }

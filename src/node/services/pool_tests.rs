@@ -209,7 +209,7 @@ fn closed_addresses(core: &Core) -> Vec<SocketAddr> {
     let closed = pool
         .endpoints
         .iter()
-        .filter(|(_, state)| pool.closes(**state));
+        .filter(|(_, state)| pool.closes_connections_in(**state));
     closed.map(|(endpoint, _)| endpoint.address).collect()
 }
 
@@ -242,8 +242,9 @@ fn two_backends_at_one_address_have_their_own_connections() {
             );
         }
         let pool = &core.pools()[&config.services[0].id];
-        let closes =
-            |host, backend| pool.closes(pool.state_of(EndpointId::new(address(host), backend)));
+        let closes = |host, backend| {
+            pool.closes_connections_in(pool.endpoint_state(EndpointId::new(address(host), backend)))
+        };
         assert_eq!(backends.map(|backend| closes(1, backend)), expected);
         let removed = chinthe_core::BackendId(1);
         assert!(

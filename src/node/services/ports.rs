@@ -54,12 +54,17 @@ impl Ports {
     /// Evaluates a new measurement of this host's listeners. Returns the ports in a special state
     /// (such as full, blocked or without a listener), which this node advertises to the other
     /// nodes.
-    pub(super) fn update(&mut self, sample: Sample, config: &Config, now: Time) -> Listeners {
+    pub(super) fn update_listener_states(
+        &mut self,
+        sample: Sample,
+        config: &Config,
+        now: Time,
+    ) -> Listeners {
         self.waited_at.retain(|_, at| now.since(*at) < FULL_TIME);
         self.full_at.retain(|_, at| now.since(*at) < FULL_TIME);
         self.overflowed_at
             .retain(|_, at| now.since(*at) < FULL_TIME);
-        self.sample_services(&sample, config, now);
+        self.record_overloaded_services(&sample, config, now);
         let blocked = config
             .services
             .iter()
@@ -67,7 +72,7 @@ impl Ports {
         let blocked = blocked.flat_map(|service| &service.listen);
         let mut states: BTreeMap<_, _> = blocked.map(|at| (*at, ListenerState::Blocked)).collect();
         if !sample.listeners.is_empty() {
-            states.extend(self.sample_programs(&sample.listeners, config, now));
+            states.extend(self.classify_local_program_ports(&sample.listeners, config, now));
         }
         self.loads = sample.loads;
         // A port that was full a moment ago may have lost its listener since.
@@ -82,12 +87,16 @@ impl Ports {
 
     /// The VIPs at which new clients have to wait, because one of their services or local ports has
     /// a full accept queue or has reached a limit.
-    pub(super) fn full_vips(&self, listeners: &Listeners, config: &Config) -> BTreeSet<VipId> {
+    pub(super) fn vips_with_full_ports(
+        &self,
+        listeners: &Listeners,
+        config: &Config,
+    ) -> BTreeSet<VipId> {
         let full = config.vips.iter().filter(|vip| {
             vip.services
                 .iter()
                 .any(|id| self.waited_at.contains_key(id))
-                || local_addresses(vip)
+                || local_port_addresses(vip)
                     .any(|at| listeners.state_at(at) == Some(ListenerState::Full))
         });
         full.map(|vip| vip.id).collect()
@@ -97,7 +106,7 @@ impl Ports {
     /// only at a VIP, and returns these states. Ports with a full accept queue are recorded in
     /// `self` instead. An entry for the unspecified address stands for the node's own address and
     /// for all VIPs without an entry of their own.
-    fn sample_programs(
+    fn classify_local_program_ports(
         &mut self,
         listeners: &[TcpListenerState],
         config: &Config,
@@ -115,11 +124,14 @@ impl Ports {
                 .filter(|check| vip.program_checks.contains(&check.id));
             let ports = checks.filter_map(Check::local_port);
             let checked = ports.flat_map(|port| vip.ips().map(move |ip| SocketAddr::new(ip, port)));
-            for address in checked.chain(local_addresses(vip)).filter(is_only_at_vip) {
+            for address in checked
+                .chain(local_port_addresses(vip))
+                .filter(is_only_at_vip)
+            {
                 states.insert(wildcard(address), ListenerState::OnlyAtVip);
             }
         }
-        for address in config.vips.iter().flat_map(local_addresses) {
+        for address in config.vips.iter().flat_map(local_port_addresses) {
             let any = wildcard(address);
             // The kernel prefers the listener with the exact address.
             let Some(serving) = [address, any].into_iter().find(|at| bound.contains(at)) else {
@@ -142,7 +154,7 @@ impl Ports {
         states
     }
 
-    fn sample_services(&mut self, sample: &Sample, config: &Config, now: Time) {
+    fn record_overloaded_services(&mut self, sample: &Sample, config: &Config, now: Time) {
         let full: Vec<_> = sample
             .listeners
             .iter()
@@ -213,7 +225,7 @@ impl Ports {
 
 /// All combinations of a VIP's IP addresses with its `local_ports`, the ports at which other
 /// programs on the node serve clients.
-fn local_addresses(vip: &Vip) -> impl Iterator<Item = SocketAddr> {
+fn local_port_addresses(vip: &Vip) -> impl Iterator<Item = SocketAddr> {
     vip.ips().flat_map(|ip| {
         vip.local_ports
             .iter()
@@ -260,9 +272,9 @@ mod tests {
             blocked: BTreeSet::new(),
         };
         let mut ports = Ports::default();
-        let states = ports.update(sample, &config, Time::ZERO);
+        let states = ports.update_listener_states(sample, &config, Time::ZERO);
         let found = addresses.map(|address| states.state_at(address.parse().unwrap()));
-        (found, ports.full_vips(&states, &config))
+        (found, ports.vips_with_full_ports(&states, &config))
     }
 
     #[test]
@@ -288,7 +300,7 @@ mod tests {
             blocked: BTreeSet::new(),
         };
         let mut ports = Ports::default();
-        ports.update(sample, &config, Time::ZERO);
+        ports.update_listener_states(sample, &config, Time::ZERO);
         let problems = ports.problems(|_| None);
         problems.into_iter().find_map(|problem| match problem {
             Problem::ConnectionLimit { is_own_limit, .. } => Some(is_own_limit),

@@ -19,7 +19,7 @@ pub(crate) struct WorkerWatch {
 impl WorkerWatch {
     /// Compares the workers' loop counters with the previous ones. Returns `Some(false)` when a
     /// worker has begun to hang, `Some(true)` when all run again, and `None` without a change.
-    pub(crate) fn update(&mut self, counts: &[u64], now: Time) -> Option<bool> {
+    pub(crate) fn detect_hang_or_recovery(&mut self, counts: &[u64], now: Time) -> Option<bool> {
         self.counts.resize(counts.len(), (u64::MAX, now));
         for (last, count) in self.counts.iter_mut().zip(counts) {
             if last.0 != *count {
@@ -40,7 +40,7 @@ impl WorkerWatch {
 
     /// Restarts the hang timeout of all proxy workers. The control loop calls this after it was
     /// paused itself, because the workers may have been paused, too.
-    pub(crate) fn extend_time(&mut self, now: Time) {
+    pub(crate) fn restart_hang_timeouts(&mut self, now: Time) {
         for (_, since) in &mut self.counts {
             *since = now;
         }
@@ -55,16 +55,20 @@ mod tests {
     fn a_worker_hangs_if_its_counter_stays_the_same_for_more_than_three_seconds() {
         let at = |seconds: u64| Time::from_nanos(seconds * 1_000_000_000);
         let mut watch = WorkerWatch::default();
-        assert_eq!(watch.update(&[1, 1], at(0)), None);
-        assert_eq!(watch.update(&[2, 1], at(3)), None);
+        assert_eq!(watch.detect_hang_or_recovery(&[1, 1], at(0)), None);
+        assert_eq!(watch.detect_hang_or_recovery(&[2, 1], at(3)), None);
         assert_eq!(
-            watch.update(&[3, 1], at(4)),
+            watch.detect_hang_or_recovery(&[3, 1], at(4)),
             Some(false),
             "the second worker hangs"
         );
-        assert_eq!(watch.update(&[4, 1], at(5)), None);
-        assert_eq!(watch.update(&[5, 2], at(6)), Some(true), "it runs again");
-        watch.extend_time(at(20));
-        assert_eq!(watch.update(&[5, 2], at(21)), None);
+        assert_eq!(watch.detect_hang_or_recovery(&[4, 1], at(5)), None);
+        assert_eq!(
+            watch.detect_hang_or_recovery(&[5, 2], at(6)),
+            Some(true),
+            "it runs again"
+        );
+        watch.restart_hang_timeouts(at(20));
+        assert_eq!(watch.detect_hang_or_recovery(&[5, 2], at(21)), None);
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::settings::core_settings;
 use chinthe_config::{self as config, Config, Identity};
-use chinthe_core::{Core, Input, LinkState, Mac, Time, ideal_answer};
+use chinthe_core::{Core, Input, LinkState, Mac, Time, ideal_guard_reply};
 
 /// The node `ha1` of the example configuration, right after its start.
 pub(crate) fn node() -> (Config, Identity, Core) {
@@ -38,7 +38,7 @@ pub(crate) fn holder() -> (Config, Identity, Core, Time) {
         Time::ZERO,
     );
     let mut now = Time::ZERO;
-    while core.vips()[0].hold_until().is_none() {
+    while core.vips()[0].hold_expires_at().is_none() {
         now = core.next_deadline(now).max(now + Duration::from_millis(1));
         assert!(
             now < Time::ZERO + Duration::from_secs(10),
@@ -46,7 +46,7 @@ pub(crate) fn holder() -> (Config, Identity, Core, Time) {
         );
         core.decide(now);
         while let Some(output) = core.poll_output() {
-            if let Some(input) = ideal_answer(&output) {
+            if let Some(input) = ideal_guard_reply(&output) {
                 core.handle(input, now);
             }
         }

@@ -17,7 +17,7 @@ pub(crate) struct Instance {
 
 impl Instance {
     /// Reserves the lowest instance number that no other daemon has. Usually that is 1.
-    pub(crate) fn claim() -> Self {
+    pub(crate) fn reserve_lowest_free() -> Self {
         let claim = |number| {
             let name = SocketAddr::from_abstract_name(format!("chinthe-instance-{number}")).ok()?;
             Some(Self {
@@ -65,8 +65,8 @@ mod tests {
 
     #[test]
     fn two_daemons_have_different_numbers() {
-        let first = Instance::claim();
-        let second = Instance::claim();
+        let first = Instance::reserve_lowest_free();
+        let second = Instance::reserve_lowest_free();
         assert_ne!(first.number(), second.number());
     }
 }

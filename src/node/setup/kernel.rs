@@ -30,14 +30,14 @@ const FEATURES: &[KernelFeature] = &[
     },
     KernelFeature {
         name: "nftables tables with an owner",
-        probe: probes::has_table_owners,
+        probe: probes::supports_nftables_table_owners,
         cost: "`nft flush ruleset`, as in a reload of the firewall, can reset connections with `forward = \"kernel\"`, \
                with `active = \"all\"`, and from before a planned move",
         needs: "Linux 5.12",
     },
     KernelFeature {
         name: "the nftables expressions that pass packets to another node",
-        probe: probes::has_ring_expressions,
+        probe: probes::supports_ring_nftables_rules,
         cost: "a planned move resets the connections through the proxy and at `local_ports`, and `active = \"all\"` doesn't work",
         needs: "the modules nft_socket, nft_tproxy, nft_dup_ipv4, nft_fib_ipv4 and nft_reject_ipv4; in a user namespace, \
                 some kernels forbid these rules",
@@ -58,7 +58,7 @@ impl KernelFeature {
     }
 
     /// The warning for a kernel without this feature: its name, and the consequence of its absence.
-    pub fn lack(&self) -> String {
+    pub fn missing_message(&self) -> String {
         format!("the kernel lacks {}: {}", self.name, self.cost)
     }
 
@@ -75,6 +75,6 @@ pub(crate) fn log_missing_features(config: &Config) {
     for feature in
         KernelFeature::used_by(config).filter(|feature| matches!((feature.probe)(), Ok(false)))
     {
-        tracing::warn!(hint = feature.hint(), "{}", feature.lack());
+        tracing::warn!(hint = feature.hint(), "{}", feature.missing_message());
     }
 }

@@ -8,7 +8,7 @@ use std::os::fd::AsFd;
 
 use socket2::Socket;
 
-use super::ports::{Ports, try_port};
+use super::ports::{Ports, probe_port};
 use chinthe_config::{self as config, Config, Failure, Transport};
 use chinthe_core::ServiceId;
 use chinthe_privileged::launcher::Launcher;
@@ -29,15 +29,17 @@ pub(crate) type Opened = BTreeMap<Listener, Vec<Socket>>;
 pub(crate) type Failures = BTreeMap<Listener, Failure>;
 
 impl Listener {
-    pub(crate) fn port(&self) -> (Transport, SocketAddr) {
+    pub(crate) fn transport_and_address(&self) -> (Transport, SocketAddr) {
         (self.transport, self.address)
     }
 
     /// Fails if another process listens on this listener's port. The ports in `own`, which this
     /// node has open itself, count as free.
     pub(crate) fn check_is_free(self, own: &Ports) -> Result<(), Failure> {
-        let state = try_port(self.transport, self.address, own);
-        state.map(drop).map_err(|error| self.error(&error))
+        let state = probe_port(self.transport, self.address, own);
+        state
+            .map(drop)
+            .map_err(|error| self.to_bind_failure(&error))
     }
 
     /// Opens a socket for each proxy worker. If `accepts` is false, a TCP socket is only bound, and
@@ -60,10 +62,10 @@ impl Listener {
         });
         sockets
             .collect::<io::Result<_>>()
-            .map_err(|error| self.error(&error))
+            .map_err(|error| self.to_bind_failure(&error))
     }
 
-    pub(crate) fn error(self, error: &io::Error) -> Failure {
+    pub(crate) fn to_bind_failure(self, error: &io::Error) -> Failure {
         bind_failure(self.address, error)
     }
 }
@@ -89,7 +91,7 @@ pub(super) fn bind_failure(address: SocketAddr, error: &io::Error) -> Failure {
     }
 }
 
-pub(crate) fn configured(config: &Config) -> impl Iterator<Item = Listener> {
+pub(crate) fn configured_listeners(config: &Config) -> impl Iterator<Item = Listener> {
     config.services.iter().flat_map(|service| {
         let id = service.id;
         let transport = service.transport;
@@ -103,7 +105,7 @@ pub(crate) fn configured(config: &Config) -> impl Iterator<Item = Listener> {
 
 /// Opens each listener whose port is free or is one of the node's `own` ports. Returns the sockets,
 /// and the errors of the other listeners.
-pub(crate) fn open_free(
+pub(crate) fn open_where_port_is_free(
     listeners: impl IntoIterator<Item = Listener>,
     own: &Ports,
     settings: &config::Proxy,

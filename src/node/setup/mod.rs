@@ -36,12 +36,13 @@ impl Node {
         self.config.vips.iter().find(|vip| vip.id == id)
     }
 
-    pub(crate) fn addresses_of(&self, id: VipId) -> Vec<IpAddr> {
+    pub(crate) fn addresses_of_vip(&self, id: VipId) -> Vec<IpAddr> {
         self.vip(id).into_iter().flat_map(Vip::ips).collect()
     }
 }
 
 /// Whether this node holds a VIP and is not releasing it.
 pub(crate) fn is_held_here(core: &Core, vip: VipId) -> bool {
-    core.vip(vip).is_some_and(|vip| vip.hold_until().is_some())
+    core.vip(vip)
+        .is_some_and(|vip| vip.hold_expires_at().is_some())
 }

@@ -49,7 +49,7 @@ pub struct TriedPort<'a> {
 /// Tests whether the ports that `config` needs for its services and its admin server are free.
 /// `node` is this node's IP address. `own_services` and `own_admin` are the ports of the running
 /// daemon, which count as available.
-pub(crate) fn try_configured<'a>(
+pub(crate) fn probe_configured_ports<'a>(
     config: &'a Config,
     node: IpAddr,
     own_services: &Ports,
@@ -61,7 +61,7 @@ pub(crate) fn try_configured<'a>(
             ports.push(TriedPort {
                 purpose: PortUse::Service(&service.name),
                 address,
-                state: try_port(service.transport, address, own_services),
+                state: probe_port(service.transport, address, own_services),
             });
         }
     }
@@ -69,7 +69,7 @@ pub(crate) fn try_configured<'a>(
         ports.push(TriedPort {
             purpose,
             address,
-            state: try_admin_port(address, own_admin),
+            state: probe_admin_port(address, own_admin),
         });
     }
     ports
@@ -89,7 +89,7 @@ pub(crate) fn admin_ports(
 
 /// Tests whether the admin server could listen at `address`. `own` has the addresses at which the
 /// running admin server listens, which count as available.
-fn try_admin_port(address: SocketAddr, own: &[SocketAddr]) -> io::Result<PortState> {
+fn probe_admin_port(address: SocketAddr, own: &[SocketAddr]) -> io::Result<PortState> {
     // Unlike that of a service, this listener at `[::]` also has the IPv4 port.
     let is_own = |own: &SocketAddr| {
         let has_wildcard = own.ip().is_unspecified() || address.ip().is_unspecified();
@@ -98,7 +98,7 @@ fn try_admin_port(address: SocketAddr, own: &[SocketAddr]) -> io::Result<PortSta
     if own.iter().any(is_own) {
         return Ok(PortState::Own);
     }
-    interpret_bind(
+    port_state_from_bind_result(
         TcpListener::bind(address).map(drop),
         Transport::Tcp,
         address,
@@ -108,7 +108,7 @@ fn try_admin_port(address: SocketAddr, own: &[SocketAddr]) -> io::Result<PortSta
 /// Tests whether `address` is free or among this node's `own` ports, and fails if another process
 /// has it. Opening the real listener would not show that, because daemons of the same user can
 /// share a port with `SO_REUSEPORT`.
-pub(crate) fn try_port(
+pub(crate) fn probe_port(
     transport: Transport,
     address: SocketAddr,
     own: &Ports,
@@ -118,14 +118,17 @@ pub(crate) fn try_port(
     }
     let is_own = |bound: SocketAddr| {
         own.iter()
-            .any(|(used, own)| *used == transport && overlap(*own, bound))
+            .any(|(used, own)| *used == transport && listen_addresses_overlap(*own, bound))
     };
     if !is_own(address) {
         let bound = chinthe_proxy::check_port_is_free(transport, address);
-        return interpret_bind(bound, transport, address);
+        return port_state_from_bind_result(bound, transport, address);
     }
     // A service moves between `*:80` and one address with that port, so a bind would fail anyway.
-    if sockets_at(transport, address).into_iter().all(is_own) {
+    if listeners_overlapping(transport, address)
+        .into_iter()
+        .all(is_own)
+    {
         Ok(PortState::Own)
     } else {
         Err(ErrorKind::AddrInUse.into())
@@ -135,7 +138,7 @@ pub(crate) fn try_port(
 /// Converts the result `bound` of a test bind to `address` into the port's state. If the bind
 /// lacked the permission, as for a port below 1024, the kernel's list of sockets shows whether the
 /// port is in use.
-fn interpret_bind(
+fn port_state_from_bind_result(
     bound: io::Result<()>,
     transport: Transport,
     address: SocketAddr,
@@ -143,20 +146,20 @@ fn interpret_bind(
     match bound {
         Ok(()) => Ok(PortState::Free),
         Err(error) if error.kind() != ErrorKind::PermissionDenied => Err(error),
-        Err(_) if sockets_at(transport, address).is_empty() => Ok(PortState::Privileged),
+        Err(_) if listeners_overlapping(transport, address).is_empty() => Ok(PortState::Privileged),
         Err(_) => Err(ErrorKind::AddrInUse.into()),
     }
 }
 
 /// Whether two listeners at these addresses would compete for a client.
-pub(crate) fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
+pub(crate) fn listen_addresses_overlap(a: SocketAddr, b: SocketAddr) -> bool {
     let has_wildcard = a.ip().is_unspecified() || b.ip().is_unspecified();
     a.port() == b.port() && a.is_ipv4() == b.is_ipv4() && (has_wildcard || a.ip() == b.ip())
 }
 
 /// The addresses of all listening sockets on this host, of any program, that would compete for
 /// clients with a listener at `address`.
-fn sockets_at(transport: Transport, address: SocketAddr) -> Vec<SocketAddr> {
+fn listeners_overlapping(transport: Transport, address: SocketAddr) -> Vec<SocketAddr> {
     let mut sockets: Vec<_> = match transport {
         Transport::Tcp => tcp_listeners()
             .into_iter()
@@ -174,7 +177,7 @@ fn sockets_at(transport: Transport, address: SocketAddr) -> Vec<SocketAddr> {
                 .collect()
         }
     };
-    sockets.retain(|socket| overlap(*socket, address));
+    sockets.retain(|socket| listen_addresses_overlap(*socket, address));
     sockets
 }
 
@@ -217,7 +220,7 @@ mod tests {
         let address = socket.local_addr().unwrap();
         let own = Ports::from([(Transport::Udp, address)]);
         let wildcard = SocketAddr::from(([0; 4], address.port()));
-        let tried = || try_port(Transport::Udp, wildcard, &own).map_err(|error| error.kind());
+        let tried = || probe_port(Transport::Udp, wildcard, &own).map_err(|error| error.kind());
         assert_eq!(tried(), Ok(PortState::Own));
         let _other_program = UdpSocket::bind(("127.0.0.53", address.port())).unwrap();
         assert_eq!(tried(), Err(ErrorKind::AddrInUse));

@@ -68,7 +68,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
             _ => SYNC_TIMEOUT,
         },
         config: std::array::from_fn(|i| digest[i]),
-        voters: voters(config),
+        voters: configured_voters(config),
         hang_timeout: config.cluster.hang_timeout,
         witness: config.cluster.witness.contains(&identity.name),
         named_nodes: config.cluster.named_nodes().collect(),
@@ -87,7 +87,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
 
 /// The nodes that vote on which node holds a VIP: all of `cluster.nodes`. `None` unless the
 /// configuration has `quorum = "majority"`.
-pub(super) fn voters(config: &Config) -> Option<Voters> {
+pub(super) fn configured_voters(config: &Config) -> Option<Voters> {
     let ids = config.cluster.nodes.keys().map(|name| member_id(name));
     config.cluster.needs_majority.then(|| ids.collect())
 }

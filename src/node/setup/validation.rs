@@ -17,11 +17,13 @@ use socket2::{Domain, Socket, Type};
 use super::Node;
 use super::errors::RunError;
 use super::listeners::{self, Listener};
-use super::ports::{PortUse, Ports, admin_ports, node_port_error, overlap, try_configured};
+use super::ports::{
+    PortUse, Ports, admin_ports, listen_addresses_overlap, node_port_error, probe_configured_ports,
+};
 use super::voters::RunningVoters;
 use super::vrf::check_outside_vrf;
 use chinthe_config::{self as config, Config, Failure, Identity, Lint, Secret, Transport};
-use chinthe_privileged::forwarding::{Missing, missing_for};
+use chinthe_privileged::forwarding::{Missing, missing_sysctl_for_config};
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
 use chinthe_privileged::launcher::privileges::User;
 use chinthe_report::admin::{self, Certificate, Token};
@@ -82,7 +84,7 @@ impl Running {
             admin_ports: admin_ports.map(|(_, address)| address).collect(),
             interfaces: config.vip_interfaces(node),
             ports,
-            lacks_forwarding: missing_for(config, node).is_some(),
+            lacks_forwarding: missing_sysctl_for_config(config, node).is_some(),
             voters,
         }
     }
@@ -91,14 +93,14 @@ impl Running {
     /// running proxy as soon as it is bound, because their addresses overlap.
     pub(crate) fn loses_datagrams_to(&self, listener: Listener) -> bool {
         let competes = |(transport, address): &(Transport, SocketAddr)| {
-            *transport == Transport::Udp && overlap(*address, listener.address)
+            *transport == Transport::Udp && listen_addresses_overlap(*address, listener.address)
         };
         listener.transport == Transport::Udp && self.ports.iter().any(competes)
     }
 
     /// Checks that the running node can safely switch to the list of voting nodes in `config`.
     /// Always passes if the node runs without `quorum = "majority"`.
-    pub(crate) fn check_voters(&self, config: &Config) -> Result<(), Failure> {
+    pub(crate) fn check_voter_change(&self, config: &Config) -> Result<(), Failure> {
         self.voters
             .as_ref()
             .map_or(Ok(()), |voters| voters.check_change(config))
@@ -120,16 +122,16 @@ pub(crate) fn validate(
     find_node: impl FnOnce(&Config) -> Result<Identity, Failure>,
     before: Before<'_>,
 ) -> Result<Valid, RunError> {
-    let (mut config, lints) = files.load().map_err(RunError::Config)?;
+    let (mut config, lints) = files.parse_config().map_err(RunError::Config)?;
     let digest = config::digest(&config);
     let identity = find_node(&config)?;
-    let open = |path: &Path| files.open(path);
+    let open = |path: &Path| files.open_copy_of(path);
     let secrets = config::read_secrets(&config::secret_path(&config), open)?;
     let FromHost {
         token,
         certificate,
         interfaces,
-    } = check_host(&mut config, &identity, before, open)?;
+    } = check_config_against_host(&mut config, &identity, before, open)?;
     let node = Node {
         config: config.into(),
         identity,
@@ -160,14 +162,14 @@ pub(crate) struct FromHost {
 
 /// Checks a parsed configuration against this host, and completes it for this node. `open` opens
 /// the files that it names.
-pub(crate) fn check_host(
+pub(crate) fn check_config_against_host(
     config: &mut Config,
     identity: &Identity,
     before: Before<'_>,
     open: impl Fn(&Path) -> io::Result<File> + Copy,
 ) -> Result<FromHost, Failure> {
     if let Before::Running(running) = before {
-        running.check_voters(config)?;
+        running.check_voter_change(config)?;
     }
     let token = config
         .admin
@@ -180,16 +182,16 @@ pub(crate) fn check_host(
         reduce_to_witness(config);
         Vec::new()
     } else {
-        vip_interfaces(config, &identity.name, before)?
+        find_and_check_vip_interfaces(config, &identity.name, before)?
     };
     chinthe_health::read_client_certificates(config, open)?;
-    check_forwarding(config, &identity.name, before)?;
+    check_kernel_forwarding(config, &identity.name, before)?;
     match before {
-        Before::Stopped => check_ports(config, identity, &Running::default())?,
+        Before::Stopped => check_ports_are_free(config, identity, &Running::default())?,
         // After a crash, a port that another program has taken doesn't prevent the start. The node
         // runs without that listener, and reports it.
         Before::Crashed => {}
-        Before::Running(running) => check_ports(config, identity, running)?,
+        Before::Running(running) => check_ports_are_free(config, identity, running)?,
     }
     Ok(FromHost {
         token,
@@ -198,8 +200,12 @@ pub(crate) fn check_host(
     })
 }
 
-fn check_ports(config: &Config, identity: &Identity, running: &Running) -> Result<(), Failure> {
-    for port in try_configured(
+fn check_ports_are_free(
+    config: &Config,
+    identity: &Identity,
+    running: &Running,
+) -> Result<(), Failure> {
+    for port in probe_configured_ports(
         config,
         identity.address,
         &running.ports,
@@ -272,7 +278,11 @@ fn reduce_to_witness(config: &mut Config) {
     }
 }
 
-fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec<String>, Failure> {
+fn find_and_check_vip_interfaces(
+    config: &Config,
+    node: &str,
+    before: Before<'_>,
+) -> Result<Vec<String>, Failure> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).map_err(|error| {
         Failure::new(format!("can't open a socket: {error}"), "see `ulimit -n`")
     })?;
@@ -304,8 +314,8 @@ fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec
 /// Refuses a reload that needs kernel forwarding which this host lacks, because the running node
 /// would lose its VIPs. A starting node is not refused: it holds no VIP, waits for the setting, and
 /// reports it.
-fn check_forwarding(config: &Config, node: &str, before: Before<'_>) -> Result<(), Failure> {
-    match (before, missing_for(config, node)) {
+fn check_kernel_forwarding(config: &Config, node: &str, before: Before<'_>) -> Result<(), Failure> {
+    match (before, missing_sysctl_for_config(config, node)) {
         (
             Before::Running(Running {
                 lacks_forwarding: false,

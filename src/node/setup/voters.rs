@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::settings::voters;
+use super::settings::configured_voters;
 use chinthe_config::{Config, Failure};
 use chinthe_core::{ChangeError, Core, KnownLists, MemberId, Shortage, Time};
 use chinthe_report::status::list;
@@ -26,12 +26,12 @@ pub(crate) struct RunningVoters {
 impl RunningVoters {
     /// Collects the voting nodes of the running configuration and their present state. `None`
     /// unless the node has `quorum = "majority"`.
-    pub(crate) fn of(config: &Config, core: &Core, now: Time) -> Option<Self> {
-        let lists = core.quorum()?.known_lists(core.members(), now);
-        let spares = core.order(now);
+    pub(crate) fn from_running_node(config: &Config, core: &Core, now: Time) -> Option<Self> {
+        let lists = core.quorum()?.known_voter_lists(core.members(), now);
+        let spares = core.node_order(now);
         let only_nodes = core.vips().iter().filter_map(|vip| {
             let holder = core.holder(vip.id(), now)?;
-            let shortage = spares.would_serve(vip.id(), &[holder]).err()?;
+            let shortage = spares.check_served_without(vip.id(), &[holder]).err()?;
             // During a reload, the other nodes may have the new file already.
             let is_needed = !matches!(shortage, Shortage::NoMajority | Shortage::OtherFile);
             is_needed.then(|| (vip.name().to_owned(), holder))
@@ -47,7 +47,7 @@ impl RunningVoters {
     /// change removes the only node that can serve a VIP, changes more than one voter, or would
     /// endanger the majority.
     pub(super) fn check_change(&self, config: &Config) -> Result<(), Failure> {
-        let Some(new) = voters(config) else {
+        let Some(new) = configured_voters(config) else {
             return Ok(());
         };
         let all: BTreeSet<_> = self
@@ -83,7 +83,7 @@ impl RunningVoters {
             }
         }
         self.lists.check_change(&new).map_err(|error| match error {
-ChangeError::TooLarge => self.too_large(config),
+ChangeError::TooLarge => self.too_many_changes_error(config),
 ChangeError::Unfinished { lagging } => Failure::new(
 format!("`cluster.nodes` can change only while a majority of its nodes runs with the present list; silent or with another list: {}", names(&lagging)),
 "start these nodes, or finish the last change there; a dead node can be replaced under its name. If they are off for good, only a restart of the other nodes applies a shorter list",
@@ -101,7 +101,7 @@ format!("no majority of the new `cluster.nodes` would vote; silent or starting: 
 
     /// The error for a reload that changes more than one voting node at once. Its hint lists the
     /// single steps, in the order in which the cluster tolerates the most failures in between.
-    fn too_large(&self, config: &Config) -> Failure {
+    fn too_many_changes_error(&self, config: &Config) -> Failure {
         let new: BTreeSet<String> = config.cluster.nodes.keys().cloned().collect();
         let removals = |is_running: bool| {
             let removed = self.names.difference(&new);
@@ -147,7 +147,8 @@ mod tests {
     fn change_to(quorum: &str, nodes: &[u8]) -> Result<(), Failure> {
         let (before, _, core) = example::started(&file("majority", &[1, 2, 3]));
         let (after, ..) = example::started(&file(quorum, nodes));
-        let running = RunningVoters::of(&before, &core, Time::ZERO).expect("it has a majority");
+        let running = RunningVoters::from_running_node(&before, &core, Time::ZERO)
+            .expect("it has a majority");
         running.check_change(&after)
     }
 

@@ -23,7 +23,9 @@ pub fn check_outside_vrf(interface: &str) -> Result<(), Failure> {
         LinkAttribute::LinkInfo(infos) => infos.contains(&LinkInfo::PortKind(InfoPortKind::Vrf)),
         _ => false,
     };
-    if !read_link(interface).is_ok_and(|link| link.attributes.iter().any(is_vrf_port)) {
+    if !read_interface_attributes(interface)
+        .is_ok_and(|link| link.attributes.iter().any(is_vrf_port))
+    {
         return Ok(());
     }
     Err(Failure::new(
@@ -36,7 +38,7 @@ pub fn check_outside_vrf(interface: &str) -> Result<(), Failure> {
 
 /// Reads an interface's attributes by netlink, because /sys can show the interfaces of another
 /// network namespace.
-fn read_link(name: &str) -> io::Result<LinkMessage> {
+fn read_interface_attributes(name: &str) -> io::Result<LinkMessage> {
     let mut link = LinkMessage::default();
     link.attributes.push(LinkAttribute::IfName(name.into()));
     let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetLink(link));

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use self::prepare::{Prepared, prepare, privileges_error};
+use self::prepare::{Prepared, open_sockets_and_start_guard, privileges_error};
 use crate::background::admin_daemon::AdminDaemon;
-use crate::background::inbox::{Notification, inbox};
+use crate::background::inbox::{Notification, inbox_channel};
 use crate::background::{self, Background, Tasks};
 use crate::cluster::adoption::Adoption;
 use crate::driver::health::Health;
@@ -29,7 +29,7 @@ use crate::services::forwarding::Forwarding;
 use crate::services::listeners::ProxyListeners;
 use crate::services::{Services, connection_log};
 use crate::setup::Node;
-use crate::setup::errors::{RunError, thread_error};
+use crate::setup::errors::{RunError, start_resource_error};
 use crate::setup::kernel::log_missing_features;
 use crate::setup::validation::check_start_options;
 use crate::upgrade::{self, Inherited, Link, Message, OldDaemons};
@@ -81,7 +81,7 @@ pub fn run(options: &RunOptions) -> Result<(), RunError> {
             .send(&Message::Failed {
                 report: error.into(),
             })
-            .map_err(|error| upgrade::failure(&error).into()),
+            .map_err(|error| upgrade::upgrade_failure(&error).into()),
         (outcome, _) => outcome,
     }
 }
@@ -95,21 +95,24 @@ fn run_daemon(
 ) -> Result<(), RunError> {
     chinthe_proxy::raise_open_files_limit();
     chinthe_proxy::grow_descriptor_table();
-    let inherited = old_daemon.as_mut().map(Inherited::receive).transpose();
+    let inherited = old_daemon
+        .as_mut()
+        .map(Inherited::receive_from_old_daemon)
+        .transpose();
     let mut inherited = inherited
-        .map_err(|error| upgrade::failure(&error))?
+        .map_err(|error| upgrade::upgrade_failure(&error))?
         .unwrap_or_default();
     if let Some(old) = &inherited.predecessor {
-        upgrade::check_compatible(old.message_version)?;
+        upgrade::check_message_version(old.message_version)?;
     }
-    let (valid, has_crashed) = prepare::read(options, &launcher, &inherited)?;
+    let (valid, has_crashed) = prepare::load_start_configuration(options, &launcher, &inherited)?;
     let config = &valid.node.config;
     let files = valid.files;
     let user = check_start_options(config)?;
-    let log = user.run(|| log::start(options.log));
+    let log = user.run_unprivileged(|| log::start(options.log));
     let (log, events) = log.map_err(|error| privileges_error(&error))??;
     valid.log_warnings();
-    if let Some(path) = user.owned_part_of(&options.config) {
+    if let Some(path) = user.find_owned_file_or_ancestor(&options.config) {
         let path = path.display();
         tracing::warn!(
             "the daemon's user can become root by changing the configuration; `chown root {path}` prevents that"
@@ -120,7 +123,8 @@ fn run_daemon(
     if old_daemon.is_none() && !has_crashed && !valid.interfaces.is_empty() {
         log_missing_features(config);
     }
-    let mut prepared = prepare(valid, &launcher, &user, &mut inherited, has_crashed)?;
+    let mut prepared =
+        open_sockets_and_start_guard(valid, &launcher, &user, &mut inherited, has_crashed)?;
     if let Err(error) = clock::lock_memory() {
         tracing::debug!(%error, "can't lock the memory");
     }
@@ -140,10 +144,10 @@ fn run_daemon(
             Ok(driver
                 .recv()
                 .map_or(DriverExit::Unused, |(driver, inheritance)| {
-                    driver.run(inheritance)
+                    driver.run_control_loop(inheritance)
                 }))
         });
-    let thread = thread.map_err(|error| thread_error(&error))?;
+    let thread = thread.map_err(|error| start_resource_error(&error))?;
     launcher::drop_privileges(&user).map_err(|error| privileges_error(&error))?;
     let name = prepared.node.identity.name.clone();
     let tracing = prepared.tracing.clone();
@@ -173,12 +177,13 @@ fn run_daemon(
         .is_some()
         .then(|| std::mem::take(&mut prepared.opened));
     let restored = has_crashed.then_some(files);
-    let (driver, background) = assemble(prepared, options, &log, events, launcher, restored)
-        .map_err(|error| thread_error(&error))?;
+    let (driver, background) =
+        start_threads_and_build_driver(prepared, options, &log, events, launcher, restored)
+            .map_err(|error| start_resource_error(&error))?;
     clock::release_free_memory();
     let proxy = Arc::clone(&driver.services.proxy);
     if old_daemon.is_none() {
-        driver.launcher.keep_files(files);
+        driver.launcher.keep_config_files_for_restart(files);
     }
     let inheritance = old_daemon
         .take()
@@ -199,7 +204,7 @@ fn run_daemon(
     let outcome =
         match end {
             DriverExit::Stopped(error, old_daemons) => {
-                drain(&proxy, old_daemons);
+                drain_connections(&proxy, old_daemons);
                 drop(background);
                 error.map_or(Ok(()), Err)
             }
@@ -225,12 +230,14 @@ fn run_daemon(
 }
 
 /// Closes the listeners, and waits up to `DRAIN_TIMEOUT` for the open connections to finish.
-fn drain(proxy: &Proxy, mut old_daemons: OldDaemons) {
+fn drain_connections(proxy: &Proxy, mut old_daemons: OldDaemons) {
     proxy.close_listeners();
     old_daemons.close_udp_listeners();
     let deadline = clock::now() + DRAIN_TIMEOUT;
-    while clock::now() < deadline && proxy.counters().proxied() + old_daemons.connections() > 0 {
-        old_daemons.update(clock::now());
+    while clock::now() < deadline
+        && proxy.counters().proxied() + old_daemons.count_open_connections() > 0
+    {
+        old_daemons.read_reports_if_due(clock::now());
         std::thread::park_timeout(DRAIN_POLL);
     }
 }
@@ -238,7 +245,7 @@ fn drain(proxy: &Proxy, mut old_daemons: OldDaemons) {
 /// Starts all threads of the daemon except that of the control loop, and builds the `Driver` that
 /// will run the loop. After a crash, `restored` is the digest of the last working configuration
 /// files, with which the daemon has restarted.
-fn assemble(
+fn start_threads_and_build_driver(
     prepared: Prepared,
     options: &RunOptions,
     log: &log::Log,
@@ -263,11 +270,11 @@ fn assemble(
         config, identity, ..
     } = &node;
     let (admin, admin_listeners) = admin;
-    let (inbox_sender, inbox) = inbox()?;
+    let (inbox_sender, inbox) = inbox_channel()?;
 
     let sender = inbox_sender.clone();
     let report = move |report| sender.send(Notification::Proxy(report));
-    let connections = connection_log::start(
+    let connections = connection_log::start_writer_thread(
         config.syslog,
         config.facility,
         &identity.name,
@@ -319,7 +326,7 @@ fn assemble(
         report.status.subscribe(),
         Arc::downgrade(&services.proxy),
     ));
-    let reload_requests = background::reload_requests();
+    let reload_requests = background::reload_request_channel();
     let daemon = AdminDaemon {
         launcher: Arc::clone(&launcher),
         pause: admin.pause.subscribe(),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::RunOptions;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::setup::Node;
-use crate::setup::errors::{RunError, launcher_error};
+use crate::setup::errors::{RunError, launcher_read_error};
 use crate::setup::instance::Instance;
 use crate::setup::listeners::{self, Failures, Opened};
 use crate::setup::ports::Ports;
@@ -25,7 +25,7 @@ use chinthe_privileged::clock;
 use chinthe_privileged::guard::GuardError;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::Files;
-use chinthe_privileged::launcher::privileges::{User, can_change_network};
+use chinthe_privileged::launcher::privileges::{User, has_network_capabilities};
 use chinthe_report::admin;
 use chinthe_report::telemetry::Tracing;
 use chinthe_wire::random;
@@ -52,7 +52,7 @@ pub(super) struct Prepared {
 /// Reads and validates the configuration files with which this daemon starts. The returned flag is
 /// true after a crash: the files are then those that the crashed daemon ran with, not those on
 /// disk.
-pub(super) fn read(
+pub(super) fn load_start_configuration(
     options: &RunOptions,
     launcher: &Launcher,
     inherited: &Inherited,
@@ -62,21 +62,21 @@ pub(super) fn read(
         // might not understand the new file.
         (Files::read(&options.config), Before::Running(&old.running))
     } else if let Some(files) = launcher
-        .working_files()
-        .map_err(|error| launcher_error(&error))?
+        .last_applied_config_files()
+        .map_err(|error| launcher_read_error(&error))?
     {
         (files, Before::Crashed)
     } else {
         (
             launcher
-                .read_files()
-                .map_err(|error| launcher_error(&error))?,
+                .read_config_files()
+                .map_err(|error| launcher_read_error(&error))?,
             Before::Stopped,
         )
     };
     let valid = validate(
         &files,
-        |config| identify(config, options.node.as_deref(), inherited),
+        |config| identify_node(config, options.node.as_deref(), inherited),
         before,
     )?;
     Ok((valid, matches!(before, Before::Crashed)))
@@ -84,7 +84,7 @@ pub(super) fn read(
 
 /// Finds this node's name and address, and refuses a new name during an upgrade. `node` is the name
 /// that the operator has chosen, if any.
-fn identify(
+fn identify_node(
     config: &Config,
     node: Option<&str>,
     inherited: &Inherited,
@@ -110,7 +110,7 @@ fn identify(
 /// Opens the sockets that the node needs, and starts the guard, the privileged process that adds
 /// and removes the VIPs. During an upgrade no guard is started yet, and nothing changes for
 /// clients.
-pub(super) fn prepare(
+pub(super) fn open_sockets_and_start_guard(
     valid: Valid,
     launcher: &Arc<Launcher>,
     user: &User,
@@ -133,7 +133,8 @@ pub(super) fn prepare(
     keyring.replace(secrets.iter().map(Secret::as_bytes));
     // Create the trace exporter as the unprivileged user, because it starts threads that talk to
     // the collector.
-    let tracing = user.run(|| Tracing::from_environment(&config.cluster.name, &identity.name));
+    let tracing =
+        user.run_unprivileged(|| Tracing::from_environment(&config.cluster.name, &identity.name));
     let tracing = tracing.map_err(|error| privileges_error(&error))??;
 
     let own = peers::Identity {
@@ -147,7 +148,7 @@ pub(super) fn prepare(
     let socket = match inherited.sockets.take(&Purpose::Peers(identity.address)) {
         Some(socket) => socket,
         None => user
-            .run(|| peers::bind(own.address))
+            .run_unprivileged(|| peers::bind(own.address))
             .map_err(|error| privileges_error(&error))??,
     };
     let peers = Peers::open(&own, &interfaces, socket)?;
@@ -158,7 +159,7 @@ pub(super) fn prepare(
         .sockets
         .take(&Purpose::Instance)
         .and_then(Instance::inherit)
-        .unwrap_or_else(Instance::claim);
+        .unwrap_or_else(Instance::reserve_lowest_free);
     let needs_privileges = !interfaces.is_empty();
     let mut guard = GuardSupervisor::new(
         config,
@@ -170,21 +171,23 @@ pub(super) fn prepare(
         instance,
     );
     let (opened, mut failures) = if inherited.predecessor.is_none() {
-        guard.start(&mut core).map_err(guard_error)?;
-        listeners::open_free(
-            listeners::configured(config),
+        guard
+            .start_first_guard(&mut core)
+            .map_err(guard_start_failure)?;
+        listeners::open_where_port_is_free(
+            listeners::configured_listeners(config),
             &Ports::new(),
             &config.proxy,
             launcher,
         )
-    } else if needs_privileges && !can_change_network() {
+    } else if needs_privileges && !has_network_capabilities() {
         return Err(Failure::new(
             "the new daemon can't change addresses",
             "its program needs the capabilities CAP_NET_ADMIN and CAP_NET_RAW",
         ));
     } else {
         (
-            inherited.service_listeners(config, launcher)?,
+            inherited.take_or_open_service_listeners(config, launcher)?,
             Failures::new(),
         )
     };
@@ -214,7 +217,7 @@ pub(super) fn privileges_error(error: &io::Error) -> Failure {
     )
 }
 
-fn guard_error(error: GuardError) -> Failure {
+fn guard_start_failure(error: GuardError) -> Failure {
     match error {
         GuardError::Refused { error, hint } => Failure::new(error, hint),
         error @ (GuardError::Ended | GuardError::Hung | GuardError::Unreachable(_)) => {

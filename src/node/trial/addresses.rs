@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use super::baseline::Baseline;
 use chinthe_config::{Announce, Config};
 use chinthe_core::{Mac, ProbeMethod};
-use chinthe_privileged::probes::neighbour;
+use chinthe_privileged::probes::look_up_neighbour_entry;
 
 /// The discard port (RFC 863), to which the probes of an address are sent. Usually nothing listens
 /// there, but a machine that has the address shows itself by refusing the connection.
@@ -42,7 +42,7 @@ pub(super) type UsedAddresses = BTreeMap<IpAddr, Owner>;
 
 /// Probes the VIP addresses that `config` adds, on other threads, while this thread runs `work`.
 /// Returns the result of `work`, and the addresses that machines outside the cluster use.
-pub(super) fn probe_during<T>(
+pub(super) fn probe_new_addresses_during<T>(
     config: &Config,
     baseline: &Baseline,
     work: impl FnOnce() -> T,
@@ -63,7 +63,7 @@ pub(super) fn probe_during<T>(
     thread::scope(|scope| {
         let start = |ip| {
             thread::Builder::new()
-                .spawn_scoped(scope, move || Some((ip, find_owner(ip, baseline)?)))
+                .spawn_scoped(scope, move || Some((ip, find_foreign_owner(ip, baseline)?)))
                 .ok()
         };
         let probes: Vec<_> = added.take(MAX_PROBED).filter_map(start).collect();
@@ -73,7 +73,7 @@ pub(super) fn probe_during<T>(
     })
 }
 
-fn find_owner(ip: IpAddr, baseline: &Baseline) -> Option<Owner> {
+fn find_foreign_owner(ip: IpAddr, baseline: &Baseline) -> Option<Owner> {
     // A node that has reloaded before this one may hold the address already.
     let is_member = |mac| baseline.member_macs.contains(&mac);
     let AddressUse { mac, has_replied } = probe_address(ip, TIMEOUT, is_member);
@@ -99,9 +99,9 @@ pub fn probe_address(
     is_expected: impl Fn(Mac) -> bool,
 ) -> AddressUse {
     let started_at = Instant::now();
-    let answers = send_and_connect(ip, timeout);
+    let answers = probe_discard_port(ip, timeout);
     loop {
-        let entry = neighbour(ip).filter(|(mac, _)| *mac != Mac([0; 6]));
+        let entry = look_up_neighbour_entry(ip).filter(|(mac, _)| *mac != Mac([0; 6]));
         let Some((mac, age)) = entry else {
             return AddressUse {
                 mac: None,
@@ -122,7 +122,7 @@ pub fn probe_address(
 /// Sends a UDP datagram and a TCP connect to the discard port of `ip`, which makes the kernel
 /// resolve the address by ARP or ND. Returns whether a machine accepts or refuses the connection
 /// within `timeout`.
-pub fn send_and_connect(ip: IpAddr, timeout: Duration) -> bool {
+pub fn probe_discard_port(ip: IpAddr, timeout: Duration) -> bool {
     let address = SocketAddr::new(ip, DISCARD);
     if let Ok(socket) = UdpSocket::bind((chinthe_wire::any_address(ip), 0)) {
         let _ = socket.send_to(&[], address);

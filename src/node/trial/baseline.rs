@@ -98,7 +98,7 @@ impl Baseline {
                 let state = RunningBackend {
                     is_down: backend.verdict() == Verdict::Down,
                     is_usable: backend.is_usable(),
-                    is_ready: backend.admin() == AdminState::Ready,
+                    is_ready: backend.admin_state() == AdminState::Ready,
                     weight: Some(backend.weight())
                         .filter(|weight| *weight != backend.settings().weight),
                 };
@@ -121,7 +121,7 @@ impl Baseline {
                 .service(service.id)
                 .is_some_and(|service| service.is_healthy() == Some(true)),
             clients: history
-                .clients(service.id)
+                .recent_clients(service.id)
                 .filter(|client| service.admits_directly(*client))
                 .collect(),
         });
@@ -129,10 +129,10 @@ impl Baseline {
             let result = core.check_result(check.id);
             (check.id, result.verdict, result.number)
         });
-        let is_drained = core.overrides().node(name, now) != AdminState::Ready;
+        let is_drained = core.overrides().node_state(name, now) != AdminState::Ready;
         let vips = config.vips.iter().map(|vip| {
             let fails = |track: &config::Track| {
-                core.contribution(vip.id, track.what) == Some(Contribution::Ineligible)
+                core.tracked_contribution(vip.id, track.what) == Some(Contribution::Ineligible)
             };
             let is_held_here = core.holder(vip.id, now) == Some(member_id(name));
             let is_eligible = core.ineligibility(vip.id).is_none();
@@ -156,7 +156,7 @@ impl Baseline {
             expected: roster::expected_nodes(core.roster()),
             running,
             missing_ports,
-            used_ports: history.used(),
+            used_ports: history.recently_used_ports(),
             services: services.collect(),
             backends,
             drained,
@@ -167,7 +167,7 @@ impl Baseline {
     }
 
     /// Whether the node runs with `config`, apart from the options that may differ between nodes.
-    pub fn runs(&self, config: &config::Config) -> bool {
+    pub fn is_running_config(&self, config: &config::Config) -> bool {
         config::hex(&config::digest(config)).starts_with(&self.digest)
     }
 
@@ -178,7 +178,10 @@ impl Baseline {
 
     /// The running VIPs that `vip` of the new configuration continues: those with the same id or
     /// with a common address. Addresses count because the new file may rename a VIP.
-    pub(super) fn predecessors(&self, vip: &config::Vip) -> impl Iterator<Item = &RunningVip> {
+    pub(super) fn running_vips_replaced_by(
+        &self,
+        vip: &config::Vip,
+    ) -> impl Iterator<Item = &RunningVip> {
         self.vips
             .iter()
             .filter(|old| old.id == vip.id || vip.ips().any(|ip| old.addresses.contains(&ip)))

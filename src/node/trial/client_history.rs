@@ -33,7 +33,7 @@ pub(crate) struct ClientHistory {
 }
 
 impl ClientHistory {
-    pub(crate) fn record(&mut self, transport: Transport, address: SocketAddr, now: Time) {
+    pub(crate) fn record_port_use(&mut self, transport: Transport, address: SocketAddr, now: Time) {
         let times = match transport {
             Transport::Tcp => &mut self.tcp,
             Transport::Udp => &mut self.udp,
@@ -65,12 +65,12 @@ impl ClientHistory {
     }
 
     /// The addresses of some of the latest clients of a service.
-    pub(crate) fn clients(&self, service: ServiceId) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn recent_clients(&self, service: ServiceId) -> impl Iterator<Item = IpAddr> {
         let times = self.clients.get(&service).into_iter();
         times.flat_map(|times| times.keys().copied())
     }
 
-    pub(crate) fn used(&self) -> Ports {
+    pub(crate) fn recently_used_ports(&self) -> Ports {
         let tcp = self.tcp.keys().map(|address| (Transport::Tcp, *address));
         let udp = self.udp.keys().map(|address| (Transport::Udp, *address));
         tcp.chain(udp).collect()
@@ -86,12 +86,15 @@ mod tests {
         let address = "192.0.2.69:53".parse().unwrap();
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
         let mut history = ClientHistory::default();
-        history.record(Transport::Tcp, address, at(0));
-        history.record(Transport::Udp, address, at(0));
-        history.record(Transport::Udp, address, at(100));
+        history.record_port_use(Transport::Tcp, address, at(0));
+        history.record_port_use(Transport::Udp, address, at(0));
+        history.record_port_use(Transport::Udp, address, at(100));
         history.remove_expired(at(399));
-        assert_eq!(history.used(), [(Transport::Udp, address)].into());
+        assert_eq!(
+            history.recently_used_ports(),
+            [(Transport::Udp, address)].into()
+        );
         history.remove_expired(at(400));
-        assert!(history.used().is_empty());
+        assert!(history.recently_used_ports().is_empty());
     }
 }

@@ -6,21 +6,22 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::baseline::Baseline;
 use super::client_history::IN_USE_FOR;
-use crate::setup::ports::{Ports, overlap};
+use crate::setup::ports::{Ports, listen_addresses_overlap};
 use chinthe_config::{Config, Failure, Transport};
 use chinthe_privileged::probes::{addresses_with_closed_connections, addresses_with_connections};
 use chinthe_report::status::list;
 
 /// The error to report if `config` would cut off current clients of this node, by removing an
 /// address or port in use or by an `allow` that excludes them all. `None` if it wouldn't.
-pub(super) fn find(config: &Config, baseline: &Baseline) -> Option<Failure> {
-    find_removal(config, baseline).or_else(|| find_mistaken_allow(config, baseline))
+pub(super) fn find_client_cutoff(config: &Config, baseline: &Baseline) -> Option<Failure> {
+    find_removed_addresses_in_use(config, baseline)
+        .or_else(|| find_allow_excluding_all_clients(config, baseline))
 }
 
 /// The error to report for the first service whose new `allow` admits none of its recent clients.
 /// `deny` is not checked: it names the clients that the operator wants to cut off, and during an
 /// attack those are the recent ones.
-fn find_mistaken_allow(config: &Config, baseline: &Baseline) -> Option<Failure> {
+fn find_allow_excluding_all_clients(config: &Config, baseline: &Baseline) -> Option<Failure> {
     for service in &config.services {
         let Some(running) = baseline.services.iter().find(|old| old.id == service.id) else {
             continue;
@@ -46,7 +47,7 @@ fn find_mistaken_allow(config: &Config, baseline: &Baseline) -> Option<Failure> 
 /// The error to report if `config` removes addresses or ports that clients have used recently. The
 /// daemon has recorded the clients of its own services. The kernel supplies the open connections,
 /// and the recent clients of other programs.
-fn find_removal(config: &Config, baseline: &Baseline) -> Option<Failure> {
+fn find_removed_addresses_in_use(config: &Config, baseline: &Baseline) -> Option<Failure> {
     let kept = BTreeSet::from_iter(config.vip_addresses());
     let running = baseline.vips.iter().flat_map(|vip| &vip.addresses);
     let removed: BTreeSet<IpAddr> = running.filter(|ip| !kept.contains(ip)).copied().collect();
@@ -73,9 +74,10 @@ fn find_removal(config: &Config, baseline: &Baseline) -> Option<Failure> {
     lost_ports.retain(|port| {
         // A node that becomes a witness closes its ports, but the other nodes serve the VIPs.
         let is_handed_over = is_witness && kept.contains(&port.1.ip());
-        let is_replaced =
-            is_handed_over || includes(&new_ports, *port) || is_local_port(config, *port);
-        removed.contains(&port.1.ip()) || includes(&closed, *port) && !is_replaced
+        let is_replaced = is_handed_over
+            || has_listener_for(&new_ports, *port)
+            || is_local_program_port(config, *port);
+        removed.contains(&port.1.ip()) || has_listener_for(&closed, *port) && !is_replaced
     });
     let mut lost_addresses =
         &addresses_with_closed_connections(IN_USE_FOR).unwrap_or_default() & &removed;
@@ -99,14 +101,14 @@ fn find_removal(config: &Config, baseline: &Baseline) -> Option<Failure> {
 
 /// Whether one of the `listeners` receives the traffic for this protocol, address and port, also as
 /// a wildcard listener.
-fn includes(listeners: &Ports, (transport, address): (Transport, SocketAddr)) -> bool {
+fn has_listener_for(listeners: &Ports, (transport, address): (Transport, SocketAddr)) -> bool {
     let mut listeners = listeners.iter();
-    listeners.any(|(protocol, at)| *protocol == transport && overlap(*at, address))
+    listeners.any(|(protocol, at)| *protocol == transport && listen_addresses_overlap(*at, address))
 }
 
 /// Whether `config` leaves this TCP address and port to a program on the nodes: the address belongs
 /// to a VIP that has the port in `local_ports`.
-fn is_local_port(config: &Config, (transport, address): (Transport, SocketAddr)) -> bool {
+fn is_local_program_port(config: &Config, (transport, address): (Transport, SocketAddr)) -> bool {
     transport == Transport::Tcp
         && config.vips.iter().any(|vip| {
             vip.local_ports.contains(&address.port()) && vip.ips().any(|ip| ip == address.ip())

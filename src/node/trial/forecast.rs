@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::addresses::UsedAddresses;
 use super::baseline::{Baseline, RunningBackend, RunningService};
 use crate::cluster::reload_messages::{Finding, Forecast};
-use crate::setup::ports::overlap;
+use crate::setup::ports::listen_addresses_overlap;
 use chinthe_config::interfaces::Interface;
 use chinthe_config::{
     Announce, Backend, Check, CheckKind, Config, Failure, Service, Track, Transport, Vip,
@@ -46,7 +46,7 @@ struct Prediction<'a> {
     backends: BTreeMap<ServiceId, Backends>,
 }
 
-pub(super) fn predict(
+pub(super) fn predict_reload_effects(
     config: &Config,
     baseline: &Baseline,
     results: &Results,
@@ -60,7 +60,7 @@ pub(super) fn predict(
     let backends = config.services.iter().map(|service| {
         (
             service.id,
-            sum_up(service, config, baseline, &running, results),
+            predict_backends(service, config, baseline, &running, results),
         )
     });
     let prediction = Prediction {
@@ -74,13 +74,13 @@ pub(super) fn predict(
     let unfit = config.vips.iter().filter(|vip| !prediction.can_hold(vip));
     let unfit_groups: BTreeSet<_> = unfit.map(Vip::elected_as).collect();
 
-    let (services, vips) = subjects(config);
+    let (services, vips) = sorted_services_and_vips(config);
     let of_services = services
         .iter()
-        .map(|service| prediction.of_service(service, &unfit_groups));
+        .map(|service| prediction.predict_service(service, &unfit_groups));
     let of_vips = vips
         .iter()
-        .map(|vip| prediction.of_vip(vip, &unfit_groups, used));
+        .map(|vip| prediction.predict_vip(vip, &unfit_groups, used));
 
     let mut forecast = Forecast::default();
     for (subject, (outlook, failure)) in of_services.chain(of_vips).enumerate() {
@@ -92,8 +92,8 @@ pub(super) fn predict(
     }
     // Gossip carries only the first findings.
     let mut findings = std::mem::take(&mut forecast.findings);
-    findings.sort_by_key(|finding| forecast.outlook(finding.subject?));
-    let warnings = prediction.warnings(used).into_iter();
+    findings.sort_by_key(|finding| forecast.outlook_at(finding.subject?));
+    let warnings = prediction.collect_warnings(used).into_iter();
     findings.extend(warnings.map(|failure| Finding {
         subject: None,
         failure,
@@ -105,7 +105,7 @@ pub(super) fn predict(
 }
 
 /// The services and the VIPs in the order of [`Forecast::outlooks`], which is the same on all nodes.
-fn subjects(config: &Config) -> (Vec<&Service>, Vec<&Vip>) {
+fn sorted_services_and_vips(config: &Config) -> (Vec<&Service>, Vec<&Vip>) {
     let mut services = Vec::from_iter(&config.services);
     services.sort_by_key(|service| service.id);
     let mut vips = Vec::from_iter(&config.vips);
@@ -119,13 +119,13 @@ impl Forecast {
     /// to read the firewall's rules.
     pub fn add_blocked_services(&mut self, config: &Config, blocked: &[ServiceId]) {
         let mut outlooks: Vec<char> = self.outlooks.chars().collect();
-        let (services, vips) = subjects(config);
+        let (services, vips) = sorted_services_and_vips(config);
         outlooks.resize(services.len() + vips.len(), char::from(Outlook::Idle as u8));
         for (subject, service) in services.into_iter().enumerate() {
             if !blocked.contains(&service.id) {
                 continue;
             }
-            if self.outlook(subject) != Some(Outlook::Breaks) {
+            if self.outlook_at(subject) != Some(Outlook::Breaks) {
                 outlooks[subject] = char::from(Outlook::Loses as u8);
             }
             let failure = Failure::new(
@@ -144,7 +144,7 @@ impl Forecast {
     }
 }
 
-fn sum_up(
+fn predict_backends(
     service: &Service,
     config: &Config,
     baseline: &Baseline,
@@ -170,7 +170,7 @@ fn sum_up(
                 sum.failures
                     .push(format!("`{name}` ({}): {failure}", backend.address));
             }
-            Some(_) if is_running_proxy(backend, service, config, baseline) => {
+            Some(_) if is_backend_the_running_proxy(backend, service, config, baseline) => {
                 sum.has_fault = true;
                 sum.failures.push(format!(
                     "`{name}` ({}): only chinthe itself listens there",
@@ -187,7 +187,7 @@ fn sum_up(
 /// Whether the health check of `backend` has reached the running proxy of a node instead of a
 /// server. That happens at a port that the new file leaves to a local program (`share_port`). Such
 /// a check passes only until the reload.
-fn is_running_proxy(
+fn is_backend_the_running_proxy(
     backend: &Backend,
     service: &Service,
     config: &Config,
@@ -203,12 +203,13 @@ fn is_running_proxy(
     config.cluster.has_node_at(address.ip())
         && !is_witness
         && shared_ports.any(|shared| shared.address.port() == address.port())
-        && running_ports
-            .any(|(transport, at)| *transport == service.transport && overlap(*at, address))
+        && running_ports.any(|(transport, at)| {
+            *transport == service.transport && listen_addresses_overlap(*at, address)
+        })
 }
 
 impl Prediction<'_> {
-    fn of_service(
+    fn predict_service(
         &self,
         service: &Service,
         unfit_groups: &BTreeSet<&str>,
@@ -231,7 +232,7 @@ impl Prediction<'_> {
                     .then(|| Failure::new(message, BACKEND_HINT)),
             );
         }
-        let is_served = self.is_served(service);
+        let is_served = self.is_service_served_now(service);
         if backends.failures.is_empty() {
             let message = format!("the file removes the last usable backend of `{name}`");
             return (
@@ -257,7 +258,7 @@ impl Prediction<'_> {
         (outlook, Some(Failure::new(message, BACKEND_HINT)))
     }
 
-    fn of_vip(
+    fn predict_vip(
         &self,
         vip: &Vip,
         unfit_groups: &BTreeSet<&str>,
@@ -265,7 +266,7 @@ impl Prediction<'_> {
     ) -> (Outlook, Option<Failure>) {
         let name = &vip.name;
         if let Some(failure) =
-            address_conflict(vip, used, true).or_else(|| self.lost_listeners(vip))
+            find_address_conflict(vip, used, true).or_else(|| self.find_lost_listeners(vip))
         {
             return (Outlook::Breaks, Some(failure));
         }
@@ -278,12 +279,11 @@ impl Prediction<'_> {
             .iter()
             .filter(|other| other.elected_as() == vip.elected_as());
         let is_held_here = group.any(|vip| self.is_held_here(vip));
-        let unmet = vip
-            .track
-            .iter()
-            .find(|track| self.forbids(track) && !self.is_emptied(track));
+        let unmet = vip.track.iter().find(|track| {
+            self.makes_node_ineligible(track) && !self.has_only_removed_backends(track)
+        });
         let (reason, hint) = match (unmet, self.interface_without_link(vip)) {
-            (Some(track), _) => (self.describe(track), TRACK_HINT),
+            (Some(track), _) => (self.describe_track_failure(track), TRACK_HINT),
             (None, Some(interface)) => (
                 format!("`{interface}` is down, or has no carrier"),
                 "`ip link` lists the interfaces",
@@ -297,7 +297,10 @@ impl Prediction<'_> {
         if is_held_here {
             return (Outlook::Loses, Some(failure));
         }
-        let is_eligible = self.baseline.predecessors(vip).all(|old| old.is_eligible);
+        let is_eligible = self
+            .baseline
+            .running_vips_replaced_by(vip)
+            .all(|old| old.is_eligible);
         (Outlook::Idle, is_eligible.then_some(failure))
     }
 
@@ -312,11 +315,11 @@ impl Prediction<'_> {
 
     /// Whether this node serves the clients of the new file's `service` already now: a healthy
     /// running service has the same id, or listens at one of its addresses under another name.
-    fn is_served(&self, service: &Service) -> bool {
+    fn is_service_served_now(&self, service: &Service) -> bool {
         let has_its_clients = |old: &RunningService| {
             old.id == service.id
                 || old.transport == service.transport
-                    && old.listen.iter().any(|at| accepts(service, *at))
+                    && old.listen.iter().any(|at| listens_at(service, *at))
         };
         self.baseline
             .services
@@ -325,39 +328,49 @@ impl Prediction<'_> {
     }
 
     fn is_held_here(&self, vip: &Vip) -> bool {
-        self.baseline.predecessors(vip).any(|old| old.is_held_here)
+        self.baseline
+            .running_vips_replaced_by(vip)
+            .any(|old| old.is_held_here)
     }
 
     fn can_hold(&self, vip: &Vip) -> bool {
-        let is_excluded = self.baseline.predecessors(vip).any(|old| old.is_excluded);
+        let is_excluded = self
+            .baseline
+            .running_vips_replaced_by(vip)
+            .any(|old| old.is_excluded);
         !is_excluded
             && self.interface_without_link(vip).is_none()
-            && !vip.track.iter().any(|track| self.forbids(track))
+            && !vip
+                .track
+                .iter()
+                .any(|track| self.makes_node_ineligible(track))
     }
 
     /// Whether a tracked service or check would make this node ineligible for the VIP with the new
     /// file.
-    fn forbids(&self, track: &Track) -> bool {
-        let result = self.result(track.what);
+    fn makes_node_ineligible(&self, track: &Track) -> bool {
+        let result = self.predict_tracked_result(track.what);
         let weight = Weight {
             weight: track.weight,
             reverse: track.reverse,
         };
-        result.verdict != Verdict::Unknown && weight.apply(result) == Contribution::Ineligible
+        result.verdict != Verdict::Unknown
+            && weight.contribution_for_result(result) == Contribution::Ineligible
     }
 
     /// Whether a tracked service works now, and would fail only because the new file removes its
     /// usable backends, not because one fails a check.
-    fn is_emptied(&self, track: &Track) -> bool {
+    fn has_only_removed_backends(&self, track: &Track) -> bool {
         let mut services = self.config.services.iter();
         let service = services.find(|service| track.what == Tracked::Service(service.id));
         !track.reverse
             && service.is_some_and(|service| {
-                self.is_served(service) && self.backends[&service.id].failures.is_empty()
+                self.is_service_served_now(service)
+                    && self.backends[&service.id].failures.is_empty()
             })
     }
 
-    fn result(&self, tracked: Tracked) -> CheckResult {
+    fn predict_tracked_result(&self, tracked: Tracked) -> CheckResult {
         let id = match tracked {
             Tracked::Service(id) => {
                 return self
@@ -384,7 +397,7 @@ impl Prediction<'_> {
     }
 
     /// Why a tracked service or check makes this node ineligible.
-    fn describe(&self, track: &Track) -> String {
+    fn describe_track_failure(&self, track: &Track) -> String {
         let name = &track.name;
         match track.what {
             _ if track.reverse => format!("`{name}` is healthy, and is tracked with `reverse`"),
@@ -411,17 +424,19 @@ impl Prediction<'_> {
     /// The error to report if a service that gets clients at this VIP now would listen at no VIP
     /// with the new file. That happens if the VIP's address or the service's `listen` changes, and
     /// the two no longer match.
-    fn lost_listeners(&self, vip: &Vip) -> Option<Failure> {
-        let old_vip = self.baseline.predecessors(vip).next()?;
+    fn find_lost_listeners(&self, vip: &Vip) -> Option<Failure> {
+        let old_vip = self.baseline.running_vips_replaced_by(vip).next()?;
         let has_new_address = vip.ips().any(|ip| !old_vip.addresses.contains(&ip));
         let (_, service) = self.kept_services().find(|(old, new)| {
-            let had_clients = client_addresses(old, &old_vip.addresses).next().is_some();
+            let had_clients = client_facing_addresses(old, &old_vip.addresses)
+                .next()
+                .is_some();
             let has_new_listener = new.listen.iter().any(|at| !old.listen.contains(at));
             let has_other_vip = self.config.vips_of(new.id).next().is_some();
             let is_replaced = old.listen.iter().any(|at| {
                 let mut addresses = vip.ips().map(|ip| SocketAddr::new(ip, at.port()));
                 vip.local_ports.contains(&at.port())
-                    || addresses.any(|address| self.is_open(old.transport, address))
+                    || addresses.any(|address| self.has_listener_at(old.transport, address))
             });
             had_clients && (has_new_address || has_new_listener) && !has_other_vip && !is_replaced
         })?;
@@ -433,25 +448,25 @@ impl Prediction<'_> {
     }
 
     /// Whether a service of the new file listens at this address.
-    fn is_open(&self, transport: Transport, address: SocketAddr) -> bool {
+    fn has_listener_at(&self, transport: Transport, address: SocketAddr) -> bool {
         let mut services = self.config.services.iter();
-        services.any(|service| service.transport == transport && accepts(service, address))
+        services.any(|service| service.transport == transport && listens_at(service, address))
     }
 
     /// The warnings about the new file that never make a reload fail, such as a check without a
     /// result or a removed VIP address.
-    fn warnings(&self, used: &UsedAddresses) -> Vec<Failure> {
+    fn collect_warnings(&self, used: &UsedAddresses) -> Vec<Failure> {
         let config = self.config;
         let mut warnings: Vec<_> = config
             .checks
             .iter()
-            .filter_map(|check| self.check_warning(check))
+            .filter_map(|check| self.warning_for_check(check))
             .collect();
         warnings.extend(
             config
                 .vips
                 .iter()
-                .filter_map(|vip| address_conflict(vip, used, false)),
+                .filter_map(|vip| find_address_conflict(vip, used, false)),
         );
         for service in &config.services {
             if service
@@ -459,7 +474,7 @@ impl Prediction<'_> {
                 .iter()
                 .any(|backend| self.results.backends.get(&backend.id) == Some(&None))
             {
-                warnings.push(no_result(&format!(
+                warnings.push(missing_result_warning(&format!(
                     "the health check of `{}`",
                     service.name
                 )));
@@ -474,12 +489,12 @@ impl Prediction<'_> {
                 "choose a quiet time, because proxied connections can end",
             ));
         }
-        warnings.extend(self.ended_drains());
+        warnings.extend(self.renamed_drained_backend_warnings());
         warnings.extend(
             config
                 .services
                 .iter()
-                .filter_map(|service| self.unknown_listen_address(service)),
+                .filter_map(|service| self.unknown_listen_address_warning(service)),
         );
         let kept_vips = self
             .baseline
@@ -501,8 +516,8 @@ impl Prediction<'_> {
             if old.listen == new.listen && old.transport == new.transport {
                 continue;
             }
-            let is_closed = |at: &SocketAddr| !self.is_open(old.transport, *at);
-            if let Some(closed) = client_addresses(old, &kept).find(is_closed) {
+            let is_closed = |at: &SocketAddr| !self.has_listener_at(old.transport, *at);
+            if let Some(closed) = client_facing_addresses(old, &kept).find(is_closed) {
                 let message = format!(
                     "with the new file, `{}` no longer serves the clients of {closed}/{}",
                     new.name,
@@ -517,7 +532,7 @@ impl Prediction<'_> {
     /// The warning for a new `listen` address that belongs neither to a VIP or node in the file nor
     /// to this host. It is no error: the proxy can bind any address, and another program may add it
     /// later.
-    fn unknown_listen_address(&self, service: &Service) -> Option<Failure> {
+    fn unknown_listen_address_warning(&self, service: &Service) -> Option<Failure> {
         let is_known = |ip: IpAddr| {
             let mut own = self
                 .interfaces
@@ -541,7 +556,7 @@ impl Prediction<'_> {
 
     /// The warnings for drained backends that the new file renames. A drain applies to a backend's
     /// name, so such a backend would get clients again.
-    fn ended_drains(&self) -> Vec<Failure> {
+    fn renamed_drained_backend_warnings(&self) -> Vec<Failure> {
         let services = &self.config.services;
         let old_ids: BTreeSet<_> = self.baseline.backends.iter().map(|(id, _)| *id).collect();
         let all = services.iter().flat_map(|service| &service.backends);
@@ -566,7 +581,7 @@ impl Prediction<'_> {
         warnings
     }
 
-    fn check_warning(&self, check: &Check) -> Option<Failure> {
+    fn warning_for_check(&self, check: &Check) -> Option<Failure> {
         let name = &check.name;
         match self.results.checks.get(&check.id)? {
             Some(Ok(())) => None,
@@ -575,12 +590,12 @@ impl Prediction<'_> {
                 CHECK_HINT,
             )),
             None if matches!(check.kind, CheckKind::File(_)) => None,
-            None => Some(no_result(&format!("check `{name}`"))),
+            None => Some(missing_result_warning(&format!("check `{name}`"))),
         }
     }
 }
 
-fn no_result(check: &str) -> Failure {
+fn missing_result_warning(check: &str) -> Failure {
     let message = format!(
         "{check} had no result in the trial, which waits {} s at most",
         TIME_LIMIT.as_secs()
@@ -591,7 +606,7 @@ fn no_result(check: &str) -> Failure {
     )
 }
 
-fn address_conflict(vip: &Vip, used: &UsedAddresses, has_replied: bool) -> Option<Failure> {
+fn find_address_conflict(vip: &Vip, used: &UsedAddresses, has_replied: bool) -> Option<Failure> {
     let mut owners = vip.ips().filter_map(|ip| used.get_key_value(&ip));
     let (ip, owner) = owners.find(|(_, owner)| owner.has_replied == has_replied)?;
     let mac = owner.mac;
@@ -605,14 +620,20 @@ fn address_conflict(vip: &Vip, used: &UsedAddresses, has_replied: bool) -> Optio
     ))
 }
 
-fn accepts(service: &Service, address: SocketAddr) -> bool {
-    service.listen.iter().any(|at| overlap(*at, address))
+fn listens_at(service: &Service, address: SocketAddr) -> bool {
+    service
+        .listen
+        .iter()
+        .any(|at| listen_addresses_overlap(*at, address))
 }
 
 /// The addresses with ports at which clients reach a running service through these VIP addresses.
-fn client_addresses(service: &RunningService, ips: &[IpAddr]) -> impl Iterator<Item = SocketAddr> {
+fn client_facing_addresses(
+    service: &RunningService,
+    ips: &[IpAddr],
+) -> impl Iterator<Item = SocketAddr> {
     service.listen.iter().flat_map(move |at| {
         let addresses = ips.iter().map(|ip| SocketAddr::new(*ip, at.port()));
-        addresses.filter(|address| overlap(*at, *address))
+        addresses.filter(|address| listen_addresses_overlap(*at, *address))
     })
 }

@@ -24,25 +24,25 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use self::addresses::UsedAddresses;
-use crate::setup::errors::thread_error;
-use crate::setup::ports::{Ports, try_configured, try_port};
+use crate::setup::errors::start_resource_error;
+use crate::setup::ports::{Ports, probe_configured_ports, probe_port};
 use crate::setup::validation::{self, Before};
 use chinthe_config::{
     Backend, Config, Failure, HealthCheck, HealthCheckKind, Identity, Transport, interfaces,
 };
 use chinthe_health::trial::Results;
 
-pub use self::addresses::{AddressUse, probe_address, send_and_connect};
+pub use self::addresses::{AddressUse, probe_address, probe_discard_port};
 pub use self::baseline::Baseline;
 pub(crate) use self::client_history::ClientHistory;
-pub use self::verdict::{Tolerance, judge};
+pub use self::verdict::{Tolerance, judge_forecasts};
 pub use crate::cluster::reload_messages::{ExpectedNode, Forecast};
 pub use crate::setup::ports::{PortState, PortUse, TriedPort};
 
 /// Fails if this host would refuse `config` at a start, or in a reload if there is a `baseline` of
 /// the running node. Also reads the client certificates that `config` names into it. The cluster's
 /// secret is not checked, because the daemon's environment can name another file for it.
-pub fn check_host(
+pub fn validate_config_on_host(
     config: &mut Config,
     identity: &Identity,
     baseline: Option<&Baseline>,
@@ -55,7 +55,7 @@ pub fn check_host(
     let before = baseline.map_or(Before::Stopped, |baseline| {
         Before::Running(&baseline.running)
     });
-    validation::check_host(config, identity, before, chinthe_config::files::open)?;
+    validation::check_config_against_host(config, identity, before, chinthe_config::files::open)?;
     if rustix::process::geteuid().is_root() {
         validation::check_start_options(config)?;
     }
@@ -64,17 +64,17 @@ pub fn check_host(
 
 /// The warning, if any, that `config` would cut off current clients, such as by removing an address
 /// or port in use. An upgrade uses only this part of the trial, and runs no checks.
-pub fn removal_warnings(config: &Config, baseline: &Baseline) -> Vec<Failure> {
+pub fn client_cutoff_warnings(config: &Config, baseline: &Baseline) -> Vec<Failure> {
     let forecast = Forecast {
-        cutoff: cutoff::find(config, baseline),
+        cutoff: cutoff::find_client_cutoff(config, baseline),
         ..Forecast::default()
     };
-    judge(&[(&baseline.node, &forecast)], Tolerance::Removals).unwrap_or_default()
+    judge_forecasts(&[(&baseline.node, &forecast)], Tolerance::Removals).unwrap_or_default()
 }
 
 /// Tests whether each port that a node with `config` needs can be bound. Returns each port with its
 /// state or the error of the bind. `baseline` has the ports that the running node has open itself.
-pub fn try_ports<'a>(
+pub fn try_binding_ports<'a>(
     config: &'a Config,
     identity: &Identity,
     baseline: Option<&Baseline>,
@@ -92,9 +92,9 @@ pub fn try_ports<'a>(
     let mut ports = vec![TriedPort {
         purpose: PortUse::Peers,
         address: peers,
-        state: try_port(Transport::Udp, peers, &own_peers),
+        state: probe_port(Transport::Udp, peers, &own_peers),
     }];
-    ports.extend(try_configured(
+    ports.extend(probe_configured_ports(
         config,
         identity.address,
         &own_services,
@@ -145,26 +145,38 @@ impl Trial<'_> {
         if let Some(running) = self.running {
             checks.retain(|check| !running.checks.contains(check));
         }
-        chinthe_health::trial::run(&services, checks).map_err(|error| thread_error(&error))
+        chinthe_health::trial::run(&services, checks).map_err(|error| start_resource_error(&error))
     }
 
     /// Runs the checks, probes the new addresses of VIPs, and predicts from the results what the
     /// new configuration would change on the running node (`baseline`). Blocks for up to 12 s.
-    pub fn forecast(self, baseline: &Baseline) -> Result<Forecast, Failure> {
-        let (results, used) = addresses::probe_during(self.config, baseline, || self.run_checks());
-        Ok(self.predict(baseline, &results?, &used))
+    pub fn run_and_forecast(self, baseline: &Baseline) -> Result<Forecast, Failure> {
+        let (results, used) =
+            addresses::probe_new_addresses_during(self.config, baseline, || self.run_checks());
+        Ok(self.build_forecast(baseline, &results?, &used))
     }
 
     /// Predicts what the new configuration would change on the running node (`baseline`), from
     /// existing `results` of [`run_checks`](Self::run_checks). Probes no addresses.
-    pub fn forecast_from(self, baseline: &Baseline, results: &Results) -> Forecast {
-        self.predict(baseline, results, &UsedAddresses::new())
+    pub fn forecast_from_results(self, baseline: &Baseline, results: &Results) -> Forecast {
+        self.build_forecast(baseline, results, &UsedAddresses::new())
     }
 
-    fn predict(self, baseline: &Baseline, results: &Results, used: &UsedAddresses) -> Forecast {
+    fn build_forecast(
+        self,
+        baseline: &Baseline,
+        results: &Results,
+        used: &UsedAddresses,
+    ) -> Forecast {
         Forecast {
-            cutoff: cutoff::find(self.config, baseline),
-            ..forecast::predict(self.config, baseline, results, used, &interfaces::list())
+            cutoff: cutoff::find_client_cutoff(self.config, baseline),
+            ..forecast::predict_reload_effects(
+                self.config,
+                baseline,
+                results,
+                used,
+                &interfaces::list(),
+            )
         }
     }
 }

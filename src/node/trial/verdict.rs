@@ -25,7 +25,7 @@ pub enum Tolerance {
 impl Tolerance {
     /// The tolerance for a command with the option `--force`: `Forced` if the option is given,
     /// otherwise `Usual`.
-    pub fn of_command(force: bool) -> Self {
+    pub fn from_force_flag(force: bool) -> Self {
         if force { Self::Forced } else { Self::Usual }
     }
 }
@@ -33,7 +33,7 @@ impl Tolerance {
 /// Decides whether to accept a new configuration file. Returns its warnings, or the errors if it
 /// would cause an outage or cut clients off and `tolerance` doesn't allow that. `forecasts` has
 /// each node's name and its forecast for that same file.
-pub fn judge(
+pub fn judge_forecasts(
     forecasts: &[(&str, &Forecast)],
     tolerance: Tolerance,
 ) -> Result<Vec<Failure>, ErrorReport> {
@@ -44,25 +44,25 @@ pub fn judge(
     let is_outage = |subject: &usize| {
         let outlooks: Vec<_> = forecasts
             .iter()
-            .filter_map(|(_, forecast)| forecast.outlook(*subject))
+            .filter_map(|(_, forecast)| forecast.outlook_at(*subject))
             .collect();
         Outlook::is_outage(&outlooks)
     };
     let outages: BTreeSet<usize> = (0..subjects.unwrap_or(0)).filter(is_outage).collect();
-    let cutoffs = merge(forecasts, |forecast| forecast.cutoff.iter().collect());
+    let cutoffs = merge_findings(forecasts, |forecast| forecast.cutoff.iter().collect());
     let is_accepted = match tolerance {
         Tolerance::Usual => outages.is_empty() && cutoffs.is_empty(),
         Tolerance::Removals => outages.is_empty(),
         Tolerance::Forced => true,
     };
     if is_accepted {
-        let others = merge(forecasts, |forecast| {
+        let others = merge_findings(forecasts, |forecast| {
             let findings = forecast.findings.iter();
             findings.map(|finding| &finding.failure).collect()
         });
         return Ok([cutoffs, others].concat());
     }
-    let mut errors = merge(forecasts, |forecast| {
+    let mut errors = merge_findings(forecasts, |forecast| {
         let of_outages = forecast.findings.iter().filter(|finding| {
             finding
                 .subject
@@ -84,7 +84,7 @@ pub fn judge(
 
 /// Collects the findings that `select` returns for each node's forecast, and prefixes each message
 /// with the names of the nodes that have it. Equal findings of several nodes appear once.
-fn merge(
+fn merge_findings(
     forecasts: &[(&str, &Forecast)],
     select: impl Fn(&Forecast) -> Vec<&Failure>,
 ) -> Vec<Failure> {

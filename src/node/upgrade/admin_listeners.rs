@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::{Inherited, Purpose, Sockets};
 use crate::setup::Node;
-use crate::setup::errors::thread_error;
+use crate::setup::errors::start_resource_error;
 use crate::setup::ports::node_port_error;
 use chinthe_config::{Admin, Failure};
 use chinthe_privileged::launcher::privileges::User;
@@ -47,33 +47,36 @@ impl AdminListeners {
             Ok(())
         };
         if let Some(address) = config.admin.listen {
-            match inherited.admin_listener(address) {
+            match inherited.take_or_open_admin_listener(address) {
                 Ok(listener) => {
                     let listener = listeners.tcp.insert(listener);
                     copies
                         .add_copy(Purpose::Admin(address), listener)
-                        .map_err(|error| thread_error(&error))?;
+                        .map_err(|error| start_resource_error(&error))?;
                 }
                 Err(error) => refuse_or_warn(admin::tcp_failure(address, &error))?,
             }
         }
         if let Some(path) = &config.admin.socket {
             let purpose = Purpose::AdminSocket(path.clone());
-            let owner = if inherited.is_trial() {
+            let owner = if inherited.is_config_trial() {
                 None
             } else {
-                user.owner()
+                user.owner_for_private_files()
             };
             let old = inherited
                 .sockets
                 .take(&purpose)
                 .and_then(|old| admin::SocketListener::inherit(old, path, owner).ok());
-            match old.map_or_else(|| admin::bind_socket(path, user.owner()), Ok) {
+            match old.map_or_else(
+                || admin::bind_socket(path, user.owner_for_private_files()),
+                Ok,
+            ) {
                 Ok(socket) => {
                     let listener = listeners.socket.insert(socket);
                     copies
                         .add_copy(purpose, listener)
-                        .map_err(|error| thread_error(&error))?;
+                        .map_err(|error| start_resource_error(&error))?;
                 }
                 Err(in_use @ BindError::SocketInUse(_)) => tracing::warn!("{in_use}"),
                 Err(BindError::Other(failure)) => refuse_or_warn(failure)?,
@@ -85,7 +88,7 @@ impl AdminListeners {
         }) = &mut node_port
         {
             let old_port = inherited.predecessor.as_ref().and_then(|old| old.node_port);
-            match inherited.admin_listener(*address) {
+            match inherited.take_or_open_admin_listener(*address) {
                 Ok(opened) => *socket = Arc::new(opened.into()),
                 // A busy `node_port` doesn't prevent a restart or an upgrade of a node that already
                 // had it configured. The admin server retries until the port is free.
@@ -118,7 +121,7 @@ impl AdminListeners {
         });
     }
 
-    pub(crate) fn set_address(&self, node: IpAddr) {
+    pub(crate) fn set_node_address(&self, node: IpAddr) {
         self.node_port.send_modify(|listener| {
             if let Some(listener) = listener {
                 listener.address.set_ip(node);

@@ -12,7 +12,7 @@ use serde::Serialize;
 use socket2::{Socket, Type};
 use tokio::sync::oneshot;
 
-use super::{Link, Message, PREPARE_TIMEOUT, Predecessor, Purpose, Sockets, failure};
+use super::{Link, Message, PREPARE_TIMEOUT, Predecessor, Purpose, Sockets, upgrade_failure};
 use chinthe_config::{ErrorReport, Transport};
 use chinthe_core::Time;
 use chinthe_privileged::clock;
@@ -81,7 +81,7 @@ impl Attempt {
 
     /// Returns the new daemon if it is ready and waits for the old daemon's state, and `None` if it
     /// is not ready yet. Fails if it could not start or has timed out. Never blocks.
-    pub(crate) fn ready_daemon(
+    pub(crate) fn poll_ready_daemon(
         &mut self,
         now: Time,
     ) -> Result<Option<&mut NewDaemon>, ErrorReport> {
@@ -89,7 +89,7 @@ impl Attempt {
             self.new = Some(
                 thread
                     .join()
-                    .map_err(|_| failure(&io::Error::other("a thread has panicked")))??,
+                    .map_err(|_| upgrade_failure(&io::Error::other("a thread has panicked")))??,
             );
         }
         let Some(new) = &mut self.new else {
@@ -98,11 +98,11 @@ impl Attempt {
         if new.is_late {
             match new.link.receive(Time::ZERO) {
                 Ok(_) if now < self.deadline => new.is_late = false,
-                Ok(_) => return Err(failure(&io::ErrorKind::TimedOut.into()).into()),
+                Ok(_) => return Err(upgrade_failure(&io::ErrorKind::TimedOut.into()).into()),
                 Err(error) if error.kind() == io::ErrorKind::TimedOut && now < self.deadline => {
                     return Ok(None);
                 }
-                Err(error) => return Err(failure(&error).into()),
+                Err(error) => return Err(upgrade_failure(&error).into()),
             }
         }
         Ok(Some(new))
@@ -160,14 +160,14 @@ impl NewDaemon {
             let (mut link, socket) = Link::pair()?;
             launcher.start_new_daemon(upgrade, socket.as_fd())?;
             drop(socket);
-            for (purpose, socket) in sockets.into_all() {
+            for (purpose, socket) in sockets.into_vec() {
                 link.send_until(&Message::Socket(purpose), Some(socket.as_fd()), deadline)?;
             }
             link.send_until(&Message::Prepare(predecessor), None, deadline)?;
             Ok((link.receive(deadline)?.0, link))
         };
         thread::Builder::new().name("upgrade".into()).spawn(|| {
-            match start().map_err(|error| failure(&error))? {
+            match start().map_err(|error| upgrade_failure(&error))? {
                 (
                     Message::Ready {
                         version,
@@ -176,7 +176,7 @@ impl NewDaemon {
                     },
                     link,
                 ) => {
-                    super::check_compatible(message_version)?;
+                    super::check_message_version(message_version)?;
                     Ok(Self {
                         link,
                         version,
@@ -186,14 +186,14 @@ impl NewDaemon {
                     })
                 }
                 (Message::Failed { report }, _) => Err(report),
-                _ => Err(failure(&io::ErrorKind::InvalidData.into()).into()),
+                _ => Err(upgrade_failure(&io::ErrorKind::InvalidData.into()).into()),
             }
         })
     }
 
     /// Describes for the operator what the new daemon changes: the `changed` options of a reload
     /// or, if that is `None`, the version of the binary.
-    pub(crate) fn changes(&self, changed: Option<Vec<String>>) -> Vec<String> {
+    pub(crate) fn describe_changes(&self, changed: Option<Vec<String>>) -> Vec<String> {
         changed.unwrap_or_else(|| {
             vec![if self.version == VERSION {
                 format!("a new daemon of the same version {VERSION}")
@@ -206,7 +206,7 @@ impl NewDaemon {
     /// Offers the old daemon's `state` to the new daemon, and waits for the reply until at most
     /// `limit` after `saved_at`, the time at which the state was saved. Returns true if the new
     /// daemon has accepted it.
-    pub(crate) fn offer(
+    pub(crate) fn offer_state(
         &mut self,
         state: &impl Serialize,
         saved_at: Time,

@@ -25,7 +25,7 @@ pub(crate) struct Inherited {
 }
 
 impl Inherited {
-    pub(crate) fn receive(link: &mut Link) -> io::Result<Self> {
+    pub(crate) fn receive_from_old_daemon(link: &mut Link) -> io::Result<Self> {
         let mut sockets = Sockets::default();
         let deadline = clock::now() + PREPARE_TIMEOUT;
         loop {
@@ -43,19 +43,19 @@ impl Inherited {
         }
     }
 
-    pub(super) fn is_trial(&self) -> bool {
+    pub(super) fn is_config_trial(&self) -> bool {
         self.predecessor.as_ref().is_some_and(|old| old.is_trial)
     }
 
     /// Inherits or opens the proxy's listeners. Newly opened TCP sockets don't listen yet, because
     /// their clients would be lost if this daemon failed before it takes over.
-    pub(crate) fn service_listeners(
+    pub(crate) fn take_or_open_service_listeners(
         &mut self,
         config: &Config,
         launcher: &Launcher,
     ) -> Result<Opened, Failure> {
         let mut opened = Opened::new();
-        for listener in listeners::configured(config) {
+        for listener in listeners::configured_listeners(config) {
             // A daemon that only tries the configuration must not take clients' datagrams from the
             // running one.
             if self
@@ -73,8 +73,8 @@ impl Inherited {
             } else if listener.transport == Transport::Tcp {
                 // Only TCP gets further sockets for further workers. A new UDP socket on the same
                 // port would take datagrams from the old daemon at once.
-                self.adapt(&mut sockets, listener, &config.proxy, launcher)
-                    .map_err(|error| listener.error(&error))?;
+                self.adapt_inherited_sockets(&mut sockets, listener, &config.proxy, launcher)
+                    .map_err(|error| listener.to_bind_failure(&error))?;
             }
             opened.insert(listener, sockets);
         }
@@ -83,7 +83,7 @@ impl Inherited {
 
     /// Adapts the TCP `sockets` that a listener has inherited in an upgrade to the new settings:
     /// sets their congestion control, and adds sockets until each proxy worker has one.
-    fn adapt(
+    fn adapt_inherited_sockets(
         &self,
         sockets: &mut Vec<Socket>,
         listener: Listener,
@@ -93,7 +93,7 @@ impl Inherited {
         let congestion_control = settings.congestion_control.as_deref();
         let default = tcp_congestion(Socket::new(Domain::IPV4, Type::STREAM, None)?)?;
         // The running daemon uses the same sockets, so a trial must not change them.
-        if !self.is_trial() {
+        if !self.is_config_trial() {
             for socket in &*sockets {
                 set_tcp_congestion(socket, congestion_control.unwrap_or(&default))?;
             }
@@ -110,7 +110,10 @@ impl Inherited {
 
     /// Inherits or opens the admin listener at `address`. That also works if the old daemon listens
     /// on the same port at an overlapping address, such as `0.0.0.0`.
-    pub(crate) fn admin_listener(&mut self, address: SocketAddr) -> io::Result<TcpListener> {
+    pub(crate) fn take_or_open_admin_listener(
+        &mut self,
+        address: SocketAddr,
+    ) -> io::Result<TcpListener> {
         if let Some(listener) = self.sockets.take(&Purpose::Admin(address)) {
             return Ok(listener);
         }
@@ -123,7 +126,7 @@ impl Inherited {
             .collect();
         match admin::bind_tcp(address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && !old.is_empty() => {
-                listen_beside(address, &old).map_err(|_| error)
+                listen_on_occupied_port(address, &old).map_err(|_| error)
             }
             bound => bound,
         }
@@ -132,7 +135,10 @@ impl Inherited {
 
 /// Opens a listener on a port that the sockets in `others` still occupy, by setting `SO_REUSEPORT`
 /// on all of them just for the bind.
-fn listen_beside(address: SocketAddr, others: &[BorrowedFd<'_>]) -> io::Result<TcpListener> {
+fn listen_on_occupied_port(
+    address: SocketAddr,
+    others: &[BorrowedFd<'_>],
+) -> io::Result<TcpListener> {
     let socket = Socket::new(
         Domain::for_address(address),
         Type::STREAM.nonblocking(),

@@ -13,7 +13,7 @@ use super::Purpose;
 use crate::setup::validation::Running;
 use chinthe_core::{ServiceId, Time};
 use chinthe_privileged::clock;
-use chinthe_privileged::launcher::channel::{Channel, Received, poll_for};
+use chinthe_privileged::launcher::channel::{Channel, Received, poll_with_timeout};
 use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
 
 /// The facts about the old daemon that a new daemon needs in an upgrade before it reads the
@@ -112,7 +112,11 @@ impl Link {
 
     /// Sends the other daemon a message with `content` in an attached memory file, which can be
     /// larger than a packet. Never blocks.
-    pub(super) fn send_with(&self, message: &Message, content: &impl Serialize) -> io::Result<()> {
+    pub(super) fn send_with_memory_file(
+        &self,
+        message: &Message,
+        content: &impl Serialize,
+    ) -> io::Result<()> {
         self.send_until(message, Some(to_memory_file(content)?.as_fd()), Time::ZERO)
     }
 
@@ -126,7 +130,7 @@ impl Link {
         loop {
             match self.0.send(&text, attached) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.wait(PollFlags::OUT, deadline)?;
+                    self.wait_until_ready(PollFlags::OUT, deadline)?;
                 }
                 sent => return sent,
             }
@@ -143,7 +147,7 @@ impl Link {
                         return Ok((message, attached));
                     }
                 }
-                Received::Nothing => self.wait(PollFlags::IN, deadline)?,
+                Received::Nothing => self.wait_until_ready(PollFlags::IN, deadline)?,
                 Received::Closed => return Err(io::ErrorKind::BrokenPipe.into()),
             }
         }
@@ -187,13 +191,13 @@ impl Link {
         Ok(offer.send(&Message::Accepted).is_ok().then_some(state))
     }
 
-    fn wait(&self, event: PollFlags, deadline: Time) -> io::Result<()> {
+    fn wait_until_ready(&self, event: PollFlags, deadline: Time) -> io::Result<()> {
         let left = deadline.since(clock::now());
         if left.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
         // If a signal interrupts the poll, the caller's loop tries again.
-        let _ = poll_for(&mut [PollFd::new(&self.0, event)], left);
+        let _ = poll_with_timeout(&mut [PollFd::new(&self.0, event)], left);
         Ok(())
     }
 }

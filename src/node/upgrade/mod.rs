@@ -38,7 +38,7 @@ pub(crate) use self::admin_listeners::{AdminListeners, check_node_port_is_free};
 pub(crate) use self::attempt::{Attempt, NewDaemon, Requester, StartReason};
 pub(crate) use self::inherited::Inherited;
 pub(crate) use self::link::{Link, Message, Predecessor};
-pub(crate) use self::old_daemons::{OldDaemons, Replaced, read_list};
+pub(crate) use self::old_daemons::{OldDaemons, Replaced, read_connection_list};
 pub(crate) use self::sockets::{Purpose, Sockets};
 
 /// How long a new daemon may take to become ready in an upgrade. This is shorter than the time that
@@ -46,7 +46,7 @@ pub(crate) use self::sockets::{Purpose, Sockets};
 pub(crate) const PREPARE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The error for an upgrade in which the new daemon has not replaced the old one.
-pub(crate) fn failure(error: &io::Error) -> Failure {
+pub(crate) fn upgrade_failure(error: &io::Error) -> Failure {
     let reason = match error.kind() {
         io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => {
             "it has ended or could not be started".to_owned()
@@ -61,7 +61,7 @@ pub(crate) fn failure(error: &io::Error) -> Failure {
 
 /// Refuses an upgrade if `message_version`, the other daemon's version of the protocol between
 /// nodes, differs from that of this binary. The node would lose its contact with the cluster.
-pub(crate) fn check_compatible(message_version: u8) -> Result<(), Failure> {
+pub(crate) fn check_message_version(message_version: u8) -> Result<(), Failure> {
     if message_version == chinthe_wire::message::VERSION {
         return Ok(());
     }

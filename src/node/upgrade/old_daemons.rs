@@ -110,14 +110,14 @@ impl OldDaemons {
             .try_for_each(|daemon| to.add_copy(Purpose::OldDaemon, &daemon.link))
     }
 
-    pub(crate) fn is_full(&self) -> bool {
+    pub(crate) fn has_reached_limit(&self) -> bool {
         self.daemons.len() >= MAX_OLD_DAEMONS
     }
 
     /// Reads the traffic reports of the daemons that upgrades have replaced, and removes those that
     /// have ended. Returns false if nothing was read, because there is no such daemon or the next
     /// read is not due yet.
-    pub(crate) fn update(&mut self, now: Time) -> bool {
+    pub(crate) fn read_reports_if_due(&mut self, now: Time) -> bool {
         if self.daemons.is_empty() || now < self.read_at {
             return false;
         }
@@ -145,7 +145,7 @@ impl OldDaemons {
                 }
             }
         });
-        if self.are_awaited() {
+        if self.is_first_report_pending() {
             self.read_at = now + FIRST_REPORT_POLL;
         } else {
             self.read_at = now + REPORT_INTERVAL / 2;
@@ -155,7 +155,7 @@ impl OldDaemons {
 
     /// Whether the running daemon still waits for an old daemon's first report of its connections
     /// after an upgrade.
-    fn are_awaited(&self) -> bool {
+    fn is_first_report_pending(&self) -> bool {
         self.daemons.iter().any(|one| one.awaited_until.is_some())
     }
 
@@ -163,14 +163,18 @@ impl OldDaemons {
     /// daemon's first report is pending, because new clients may be waiting for that report.
     /// Otherwise `None`.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.are_awaited().then_some(self.read_at)
+        self.is_first_report_pending().then_some(self.read_at)
     }
 
     /// Divides this node's shares of the backends' `max_connections` between the old daemons and
     /// the `proxy` of the running one. Returns the clients of all these daemons at each backend
     /// address, or `None` while an old daemon has not reported yet.
-    pub(crate) fn divide_shares(&mut self, core: &Core, proxy: &Proxy) -> Option<BackendLoads> {
-        if self.are_awaited() {
+    pub(crate) fn divide_backend_shares(
+        &mut self,
+        core: &Core,
+        proxy: &Proxy,
+    ) -> Option<BackendLoads> {
+        if self.is_first_report_pending() {
             return None;
         }
         for daemon in self.daemons.iter_mut().filter(|one| !one.has_sent_loads) {
@@ -179,15 +183,18 @@ impl OldDaemons {
         let node = core.backend_shares();
         let before: Vec<_> = self.daemons.iter().map(|one| one.loads.clone()).collect();
         let mut old: Vec<_> = self.daemons.iter_mut().map(|one| &mut one.loads).collect();
-        proxy.set_shares(limits::running_shares(node, &old));
-        let loads = limits::place_old_clients(node, proxy.backend_loads(), &mut old);
+        proxy.set_shares(limits::shares_of_running_daemon(node, &old));
+        let loads = limits::allot_shares_to_old_daemons(node, proxy.backend_loads(), &mut old);
         for (daemon, before) in self.daemons.iter_mut().zip(before) {
             if daemon.loads == before {
                 continue;
             }
             let now = clock::now();
-            let shares = Vec::from_iter(limits::old_shares(&daemon.loads));
-            match daemon.link.send_with(&Message::Shares(now), &shares) {
+            let shares = Vec::from_iter(limits::shares_of_old_daemon(&daemon.loads));
+            match daemon
+                .link
+                .send_with_memory_file(&Message::Shares(now), &shares)
+            {
                 Ok(()) => daemon.placed_at = now,
                 Err(_) => daemon.loads = before,
             }
@@ -196,7 +203,7 @@ impl OldDaemons {
     }
 
     /// The open connections of all old daemons. A daemon that still runs counts as at least one.
-    pub(crate) fn connections(&self) -> u64 {
+    pub(crate) fn count_open_connections(&self) -> u64 {
         let of_one = |daemon: &OldDaemon| {
             daemon
                 .traffic
@@ -210,7 +217,7 @@ impl OldDaemons {
 
     /// Adds the old daemons' open connections and bytes to `counts`, which has the traffic that
     /// doesn't pass through this daemon's proxy.
-    pub(crate) fn add_traffic(&self, mut counts: Forwarded) -> Forwarded {
+    pub(crate) fn add_traffic_to(&self, mut counts: Forwarded) -> Forwarded {
         for (owner, traffic) in self.daemons.iter().flat_map(|daemon| &daemon.traffic) {
             counts.0.entry(*owner).or_default().open += traffic.open;
         }
@@ -223,33 +230,36 @@ impl OldDaemons {
     /// Sends the pools (each service's usable backends) to the daemons that upgrades have replaced.
     /// These choose the backends of their waiting clients from the pools, and apply
     /// `when_backend_down` and `when_backend_returns` to their connections.
-    pub(crate) fn set_pools(&mut self, pools: &Pools) {
+    pub(crate) fn send_backend_pools(&mut self, pools: &Pools) {
         for daemon in &mut self.daemons {
-            daemon.has_pools = daemon.link.send_with(&Message::Pools, pools).is_ok();
+            daemon.has_pools = daemon
+                .link
+                .send_with_memory_file(&Message::Pools, pools)
+                .is_ok();
         }
     }
 
     /// Whether some old daemon lacks the current pools (each service's usable backends), because it
     /// was just added or because sending them has failed.
-    pub(crate) fn need_pools(&self) -> bool {
+    pub(crate) fn has_daemon_without_pools(&self) -> bool {
         self.daemons.iter().any(|daemon| !daemon.has_pools)
     }
 
     /// Makes the old daemons cut the connections of clients that connected to one of `addresses`.
     pub(crate) fn abandon_connections(&self, addresses: &[IpAddr]) {
-        self.send(&Message::Abandon(addresses.to_vec()));
+        self.send_to_all(&Message::Abandon(addresses.to_vec()));
     }
 
     /// Makes the old daemons close their UDP listeners. Call this when this daemon closes a UDP
     /// listener or stops: their copies would keep the port, and take datagrams that no process
     /// reads.
     pub(crate) fn close_udp_listeners(&self) {
-        self.send(&Message::CloseUdpListeners);
+        self.send_to_all(&Message::CloseUdpListeners);
     }
 
     /// Sends [`Message::List`] to each old daemon. Returns the sockets from which their lists of
     /// connections can be read.
-    pub(crate) fn request_lists(&self, service: Option<ServiceId>) -> Vec<UnixStream> {
+    pub(crate) fn request_connection_lists(&self, service: Option<ServiceId>) -> Vec<UnixStream> {
         let request = |daemon: &OldDaemon| {
             let (reader, writer) = UnixStream::pair()?;
             daemon
@@ -264,7 +274,7 @@ impl OldDaemons {
             .collect()
     }
 
-    fn send(&self, message: &Message) {
+    fn send_to_all(&self, message: &Message) {
         for daemon in &self.daemons {
             // The send fails only if the old daemon has ended or hangs.
             let _ = daemon.link.send(message);
@@ -300,7 +310,7 @@ impl Replaced {
         let mut needed_at_first = Some((background, self.guard.take()));
         let mut shares_of = Time::ZERO;
         loop {
-            self.report_loads(shares_of, proxy);
+            self.report_backend_loads(shares_of, proxy);
             // Counted before the report, so that the last report has all bytes.
             let is_idle = proxy.counters().proxied() == 0;
             self.report_traffic(&plan, proxy.counters());
@@ -321,7 +331,7 @@ impl Replaced {
                 Ok((Message::Abandon(addresses), _)) => proxy.abandon_connections(None, &addresses),
                 Ok((Message::CloseUdpListeners, _)) => proxy.close_listeners(),
                 Ok((Message::List(service), Some(socket))) => {
-                    write_list(proxy.list_connections(service), socket.into());
+                    write_connection_list(proxy.list_connections(service), socket.into());
                 }
                 Ok((Message::Shares(at), Some(file))) => {
                     if let Ok(shares) = from_memory_file::<Vec<_>>(file.into()) {
@@ -331,7 +341,7 @@ impl Replaced {
                 }
                 Ok((Message::Pools, Some(file))) => {
                     if let Ok(running) = from_memory_file(file.into()) {
-                        self.follow_pools(&running, &mut plan, proxy);
+                        self.apply_pools_of_running_daemon(&running, &mut plan, proxy);
                     }
                 }
                 Err(error) if error.kind() != io::ErrorKind::TimedOut => return Err(error),
@@ -343,13 +353,18 @@ impl Replaced {
     /// In a replaced daemon: gives up the reserved parts of the backends' `max_connections` that no
     /// waiting client needs. Then reports its clients and remaining reservations to the running
     /// daemon.
-    fn report_loads(&self, shares_of: Time, proxy: &Proxy) {
+    fn report_backend_loads(&self, shares_of: Time, proxy: &Proxy) {
         let mut shares = proxy.shares();
-        limits::release_places(&mut shares, &proxy.backend_loads());
+        limits::shrink_shares_to_demand(&mut shares, &proxy.backend_loads());
         proxy.set_shares(shares.clone());
-        let loads = Vec::from_iter(limits::old_loads(&shares, &proxy.backend_loads()));
+        let loads = Vec::from_iter(limits::build_old_daemon_report(
+            &shares,
+            &proxy.backend_loads(),
+        ));
         // After a failed send the running daemon keeps the last report, which has more places.
-        let _ = self.link.send_with(&Message::Loads { shares_of }, &loads);
+        let _ = self
+            .link
+            .send_with_memory_file(&Message::Loads { shares_of }, &loads);
     }
 
     fn report_traffic(&mut self, plan: &Plan, counters: Counters) {
@@ -373,7 +388,11 @@ impl Replaced {
             }
         }
         // After a failed send, the next report includes these bytes.
-        if self.link.send_with(&Message::Traffic, &report).is_ok() {
+        if self
+            .link
+            .send_with_memory_file(&Message::Traffic, &report)
+            .is_ok()
+        {
             self.reported = counters;
         }
     }
@@ -381,11 +400,11 @@ impl Replaced {
     /// In a replaced daemon: applies the pools (each service's usable backends) that the running
     /// daemon has sent. Backends that only that daemon has are added to `plan`, so that the traffic
     /// of waiting clients that get them is counted.
-    fn follow_pools(&mut self, running: &Pools, plan: &mut Plan, proxy: &Proxy) {
+    fn apply_pools_of_running_daemon(&mut self, running: &Pools, plan: &mut Plan, proxy: &Proxy) {
         let mut has_new_backends = false;
         for service in &mut plan.services {
             let pool = self.pools.entry(service.id).or_default();
-            pool.follow(service.id, running);
+            pool.update_from_running_daemon(service.id, running);
             let known: BTreeSet<BackendId> = service.backends.iter().copied().collect();
             let added = &pool.backends_in_use() - &known;
             has_new_backends |= !added.is_empty();
@@ -401,7 +420,7 @@ impl Replaced {
 
 /// Answers [`Message::List`]: writes each of the `connections` to `socket` as a line of JSON. That
 /// happens on a thread of its own, which ends at the latest when the reader closes its socket.
-fn write_list(connections: Receiver<OpenConnection>, socket: UnixStream) {
+fn write_connection_list(connections: Receiver<OpenConnection>, socket: UnixStream) {
     let write = move || -> io::Result<()> {
         let mut socket = BufWriter::new(socket);
         for connection in connections {
@@ -415,7 +434,7 @@ fn write_list(connections: Receiver<OpenConnection>, socket: UnixStream) {
 
 /// Reads from `socket` the open connections that an old daemon sends in reply to [`Message::List`].
 /// The list ends early if the daemon sends nothing for `timeout`.
-pub(crate) fn read_list(
+pub(crate) fn read_connection_list(
     socket: UnixStream,
     timeout: Duration,
 ) -> impl Iterator<Item = OpenConnection> {

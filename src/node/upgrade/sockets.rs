@@ -68,7 +68,7 @@ impl Sockets {
             .collect()
     }
 
-    pub(super) fn into_all(self) -> Vec<(Purpose, OwnedFd)> {
+    pub(super) fn into_vec(self) -> Vec<(Purpose, OwnedFd)> {
         self.0
     }
 }

@@ -33,7 +33,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// chitchat's own gossip interval. Its exchanges are all that an idle cluster needs.
 const IDLE_INTERVAL: Duration = INTERVAL.saturating_mul(2);
 /// How many members get an exchange in each gossip interval between two of chitchat's own.
-const MEMBERS_PER_ROUND: usize = 3;
+const MEMBERS_PER_INTERVAL: usize = 3;
 /// After this time each member has received the state of all others, even if datagrams were lost.
 const SETTLED: Duration = INTERVAL.saturating_mul(8);
 /// The shortest time between two reads of chitchat's state.
@@ -260,7 +260,7 @@ impl Instance {
     fn exchange_with_some_members(&self) {
         let mut members = self.members();
         members.sort_by_cached_key(|_| chinthe_wire::random::<2>());
-        for member in members.into_iter().take(MEMBERS_PER_ROUND) {
+        for member in members.into_iter().take(MEMBERS_PER_INTERVAL) {
             self.exchange_with(member);
         }
     }

@@ -12,7 +12,8 @@ use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_s
 
 use crate::netlink::{
     Attributes, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Version, attributes,
-    ip_address, message, messages, number, octets, open_socket, port, read_events, request,
+    find_u32_attribute, ip_address, message, messages, netlink_port_id, octets, open_socket,
+    read_events, request,
 };
 use chinthe_config::Transport;
 
@@ -124,7 +125,7 @@ impl Conntrack {
         let requests = open_socket(Some(NETFILTER), 0)?;
         let events = open_socket(Some(NETFILTER), EVENT_GROUPS)?;
         Ok(Self {
-            port: port(&requests)?,
+            port: netlink_port_id(&requests)?,
             requests,
             events,
             removals: Vec::new(),
@@ -151,7 +152,7 @@ impl Conntrack {
         read_events(&self.events, |packet| {
             let foreign = messages(packet).filter(|event| event.port != self.port);
             foreign
-                .filter_map(|event| ConntrackEntry::of_event(&event))
+                .filter_map(|event| ConntrackEntry::parse_event(&event))
                 .for_each(&mut handle);
         })
     }
@@ -180,7 +181,7 @@ impl Conntrack {
             &self.requests,
             &message(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &filter),
         )?
-        .accepted()
+        .into_result()
     }
 
     /// Sends changes of conntrack entries to the kernel. Returns the connections that it has not
@@ -207,20 +208,20 @@ impl Conntrack {
 
     /// Queues the removal of the conntrack entries of selected connections that both sides have
     /// closed. Returns false if some entries have to stay, because their last ACK is still due.
-    pub(super) fn queue_closed(
+    pub(super) fn queue_removal_of_closed(
         &mut self,
         is_selected: impl Fn(&Connection) -> bool,
     ) -> io::Result<bool> {
         let mut ended = self.dump_marked(CLIENT_ENDED, CLIENT_ENDED)?;
         ended.retain(|body| {
-            let entry = ConntrackEntry::read(body).and_then(|entry| entry.forwarded());
+            let entry = ConntrackEntry::read(body).and_then(|entry| entry.as_forwarded_entry());
             entry.is_some_and(|entry| {
                 entry.state == EntryState::Ended && is_selected(&entry.connection)
             })
         });
         self.removals = ended
             .iter()
-            .filter_map(|body| remove_if_closed(body))
+            .filter_map(|body| removal_request_if_closed(body))
             .collect();
         Ok(self.removals.len() == ended.len())
     }
@@ -301,7 +302,7 @@ pub(super) struct ConntrackEntry {
 impl ConntrackEntry {
     /// Parses a conntrack event. `None` if it is not about a TCP connection, or repeats an earlier
     /// event.
-    fn of_event(event: &Message<'_>) -> Option<Self> {
+    fn parse_event(event: &Message<'_>) -> Option<Self> {
         let entry = Self::read(event.body)?;
         let state = match event.kind {
             IPCTNL_MSG_CT_NEW => entry.state,
@@ -322,8 +323,8 @@ impl ConntrackEntry {
         let entry = body.get(4..)?;
         let (client, frontend) = read_tuple(entry, CTA_TUPLE_ORIG)?;
         let (destination, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
-        let status = number(entry, CTA_STATUS).unwrap_or(0);
-        let mark = number(entry, CTA_MARK).unwrap_or(0);
+        let status = find_u32_attribute(entry, CTA_STATUS).unwrap_or(0);
+        let mark = find_u32_attribute(entry, CTA_MARK).unwrap_or(0);
         let tcp_state = tcp_attribute(entry, CTA_PROTOINFO_TCP_STATE);
         let tcp_flags = tcp_attribute(entry, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL).unwrap_or(0);
         // The rules mark a connection as ended after both FINs or the backend's reset. A client's
@@ -348,7 +349,7 @@ impl ConntrackEntry {
             is_liberal: tcp_state == Some(TCP_CONNTRACK_ESTABLISHED)
                 && tcp_flags & IP_CT_TCP_FLAG_BE_LIBERAL != 0,
             has_client_ended: mark & CLIENT_ENDED != 0,
-            time_left: number(entry, CTA_TIMEOUT)
+            time_left: find_u32_attribute(entry, CTA_TIMEOUT)
                 .map(|seconds| Duration::from_secs(seconds.into())),
         })
     }
@@ -359,7 +360,7 @@ impl ConntrackEntry {
 
     /// The connection, if the forwarder's rules have translated it: it has DNAT, and SNAT to the
     /// VIP. Entries of other software, for example Docker, have only DNAT.
-    pub(super) fn forwarded(&self) -> Option<Entry> {
+    pub(super) fn as_forwarded_entry(&self) -> Option<Entry> {
         let Key { client, frontend } = self.key;
         let connection = Connection {
             client,
@@ -404,7 +405,7 @@ fn read_tuple(entry: &[u8], kind: u16) -> Option<(SocketAddr, SocketAddr)> {
 
 /// Builds the request that removes a dumped entry. It includes the entry's id, so that it can't
 /// remove a newer entry of the same client port. `None` if the connection's last ACK is still due.
-fn remove_if_closed(body: &[u8]) -> Option<Vec<u8>> {
+fn removal_request_if_closed(body: &[u8]) -> Option<Vec<u8>> {
     let (header, entry) = body.split_first_chunk()?;
     if !matches!(
         tcp_attribute(entry, CTA_PROTOINFO_TCP_STATE)?,
@@ -430,12 +431,12 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
             KernelChange::Add(connection) => (
                 IPCTNL_MSG_CT_NEW,
                 NLM_F_CREATE | NLM_F_EXCL,
-                established(lasting(LIFETIME), connection),
+                with_established_nat_attributes(lasting(LIFETIME), connection),
             ),
             KernelChange::AcceptAnySequence(_) => (
                 IPCTNL_MSG_CT_NEW,
                 0,
-                lasting(LIFETIME).append(&liberal(Attributes::new())),
+                lasting(LIFETIME).append(&accept_any_sequence_attributes(Attributes::new())),
             ),
             KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, lasting(LIFETIME)),
             KernelChange::Expire(_) => (IPCTNL_MSG_CT_NEW, 0, lasting(TIME_WAIT)),
@@ -453,7 +454,7 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
 }
 
 /// Adds the attributes to `entry` that make it an established connection with DNAT and SNAT.
-fn established(entry: Attributes, connection: &Connection) -> Attributes {
+fn with_established_nat_attributes(entry: Attributes, connection: &Connection) -> Attributes {
     let Connection {
         client,
         frontend,
@@ -465,7 +466,7 @@ fn established(entry: Attributes, connection: &Connection) -> Attributes {
         // it.
         .append(&tuple(CTA_TUPLE_REPLY, frontend, client))
         .number(CTA_STATUS, IPS_CONFIRMED | IPS_ASSURED | IPS_SEEN_REPLY)
-        .append(&liberal(
+        .append(&accept_any_sequence_attributes(
             Attributes::new().bytes(CTA_PROTOINFO_TCP_STATE, &[TCP_CONNTRACK_ESTABLISHED]),
         ))
         .nested(CTA_NAT_DST, &nat_range(backend))
@@ -508,7 +509,7 @@ fn nat_range(to: SocketAddr) -> Attributes {
 
 /// Wraps the `tcp` attributes in `CTA_PROTOINFO`, with the flags that make conntrack accept any
 /// sequence number in both directions.
-fn liberal(tcp: Attributes) -> Attributes {
+fn accept_any_sequence_attributes(tcp: Attributes) -> Attributes {
     // Packets outside the recorded window don't update these two flags, so clear them.
     let stale = IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED | IP_CT_TCP_FLAG_MAXACK_SET;
     // The attribute has two bytes: the flags, and the mask of the flags to change.
@@ -575,7 +576,7 @@ mod tests {
     use super::*;
 
     fn read_entry(body: &[u8]) -> Option<Entry> {
-        ConntrackEntry::read(body)?.forwarded()
+        ConntrackEntry::read(body)?.as_forwarded_entry()
     }
 
     /// An entry as the kernel describes it. The backend replies to `source`.
@@ -641,7 +642,7 @@ mod tests {
     proptest! {
         #[test]
         fn random_entries_are_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = (read_entry(&bytes), remove_if_closed(&bytes));
+            let _ = (read_entry(&bytes), removal_request_if_closed(&bytes));
         }
     }
 }

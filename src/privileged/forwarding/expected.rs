@@ -51,10 +51,10 @@ impl DesiredState {
     }
 
     /// The repair that a dumped conntrack entry needs; `None` if the entry is correct.
-    pub(super) fn repair(&self, entry: &ConntrackEntry) -> Option<Repair> {
+    pub(super) fn needed_repair(&self, entry: &ConntrackEntry) -> Option<Repair> {
         let frontend = &self.held_frontend(entry.key.frontend);
         let is_opening = entry.state == EntryState::Opening;
-        if entry.forwarded().is_none() {
+        if entry.as_forwarded_entry().is_none() {
             // The entry was created before the NAT rules existed. Remove it only during the
             // handshake, so that the client's next SYN reaches a backend. An established connection
             // continues.
@@ -90,10 +90,10 @@ impl DesiredState {
 
     /// Whether another program's NAT rule has translated a connection that the forwarder's rules
     /// should have translated. No other node can continue such a connection.
-    pub(super) fn is_overridden(&self, entry: &ConntrackEntry) -> bool {
+    pub(super) fn is_translated_by_other_program(&self, entry: &ConntrackEntry) -> bool {
         entry.state == EntryState::Open
             && entry.has_dnat()
-            && entry.forwarded().is_none()
+            && entry.as_forwarded_entry().is_none()
             && self
                 .held_frontend(entry.key.frontend)
                 .is_some_and(|own| own.usable_backends().next().is_some())
@@ -205,9 +205,9 @@ mod tests {
             ("a masqueraded connection", masqueraded, None),
         ];
         for (name, entry, repair) in rows {
-            assert_eq!(desired.repair(&entry), repair, "{name}");
+            assert_eq!(desired.needed_repair(&entry), repair, "{name}");
             assert_eq!(
-                desired.is_overridden(&entry),
+                desired.is_translated_by_other_program(&entry),
                 entry == masqueraded,
                 "{name}"
             );

@@ -17,7 +17,7 @@ use crate::netlink::octets;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_config::interfaces::{self, Interface};
 use chinthe_config::{Announce, Config, Service};
-use chinthe_core::paths::addresses_at;
+use chinthe_core::paths::listening_addresses_at;
 
 /// Whether a firewall lets clients through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,7 +74,7 @@ impl Packet<'_> {
         })
     }
 
-    fn meets(&self, condition: &Condition) -> Admission {
+    fn evaluate_condition(&self, condition: &Condition) -> Admission {
         let Condition::Range {
             field,
             mask,
@@ -104,12 +104,14 @@ impl Packet<'_> {
 
     /// Whether the chain admits this packet, judged by its most permissive rule. A chain of the
     /// other IP version admits everything.
-    fn passes(&self, chain: &DroppingChain) -> Admission {
+    fn admission_by_chain(&self, chain: &DroppingChain) -> Admission {
         if ![libc::NFPROTO_INET as u8, self.family()].contains(&chain.family) {
             return Admission::Admitted;
         }
         let by_rule = |conditions: &Vec<Condition>| {
-            let results = conditions.iter().map(|condition| self.meets(condition));
+            let results = conditions
+                .iter()
+                .map(|condition| self.evaluate_condition(condition));
             results.min().unwrap_or(Admission::Admitted)
         };
         chain
@@ -148,13 +150,13 @@ impl ForwardFirewall {
             chains,
             ..Self::default()
         };
-        firewall.forget_routes();
+        firewall.clear_cache_and_reread_interfaces();
         firewall
     }
 
     /// Clears the cached verdicts and reads the interfaces again. Call this when the host's
     /// addresses have changed.
-    pub fn forget_routes(&mut self) {
+    pub fn clear_cache_and_reread_interfaces(&mut self) {
         self.results.clear();
         if !self.chains.is_empty() {
             self.interfaces = interfaces::list();
@@ -163,7 +165,7 @@ impl ForwardFirewall {
 
     /// The chains on this host that drop, or may drop, a service's packets to `backends`. `node` is
     /// this host's node name.
-    pub fn obstructions(
+    pub fn obstructing_chains(
         &mut self,
         config: &Config,
         node: &str,
@@ -180,7 +182,7 @@ impl ForwardFirewall {
         if self.results.len() > MAX_RESULTS {
             self.results.clear();
         }
-        let entrances = entrances(config, node, service);
+        let entrances = client_input_interfaces(config, node, service);
         let mut found = BTreeMap::new();
         for backend in backends {
             // Only clients of the backend's IP version count, because the kernel has no NAT between
@@ -190,10 +192,10 @@ impl ForwardFirewall {
                 .filter(|(_, is_ipv4)| *is_ipv4 == backend.is_ipv4())
             {
                 let judge = || {
-                    judge(
+                    admission_by_each_chain(
                         &self.chains,
                         input.as_deref(),
-                        exit_towards(&self.interfaces, backend.ip()),
+                        output_interface_towards(&self.interfaces, backend.ip()),
                         backend,
                     )
                 };
@@ -219,7 +221,7 @@ impl ForwardFirewall {
 
 /// For each firewall chain, whether it admits both the request and the reply between a client on
 /// the interface `input` and a backend on `output`.
-fn judge(
+fn admission_by_each_chain(
     chains: &[DroppingChain],
     input: Option<&str>,
     output: Option<&str>,
@@ -239,13 +241,21 @@ fn judge(
     };
     chains
         .iter()
-        .map(|chain| request.passes(chain).min(reply.passes(chain)))
+        .map(|chain| {
+            request
+                .admission_by_chain(chain)
+                .min(reply.admission_by_chain(chain))
+        })
         .collect()
 }
 
 /// The interfaces on which the clients of a service arrive, each with whether those clients use
 /// IPv4. The interface is `None` for a VIP with `announce = "route"`.
-fn entrances(config: &Config, node: &str, service: &Service) -> BTreeSet<(Option<String>, bool)> {
+fn client_input_interfaces(
+    config: &Config,
+    node: &str,
+    service: &Service,
+) -> BTreeSet<(Option<String>, bool)> {
     let mut entrances = BTreeSet::new();
     for vip in &config.vips {
         let interface = if vip.announce == Announce::Arp {
@@ -254,7 +264,10 @@ fn entrances(config: &Config, node: &str, service: &Service) -> BTreeSet<(Option
             None
         };
         for address in &vip.addresses {
-            if addresses_at(address.ip, &service.listen).next().is_some() {
+            if listening_addresses_at(address.ip, &service.listen)
+                .next()
+                .is_some()
+            {
                 entrances.insert((interface.cloned(), address.ip.is_ipv4()));
             }
         }
@@ -263,7 +276,7 @@ fn entrances(config: &Config, node: &str, service: &Service) -> BTreeSet<(Option
 }
 
 /// The interface toward `destination`: the one that has the source address of its route.
-pub fn exit_towards(interfaces: &[Interface], destination: IpAddr) -> Option<&str> {
+pub fn output_interface_towards(interfaces: &[Interface], destination: IpAddr) -> Option<&str> {
     // The route lookup sends nothing, so any port will do.
     let source = ThisHost.source_towards(SocketAddr::new(destination, 9))?;
     let has_source =

@@ -12,20 +12,25 @@ use super::protocol::{Connection, DesiredState};
 /// Checks the daemon's desired state against `scope`, which is what the launcher's copy of the
 /// configuration allows. Fails with a message for the operator if an interface, a frontend, a
 /// backend or the lease time exceeds it.
-pub(super) fn check(scope: &Scope, desired: &DesiredState) -> Result<(), String> {
-    if desired.longest_lease > SLOWEST.longest_lease() {
+pub(super) fn check_desired_state_in_scope(
+    scope: &Scope,
+    desired: &DesiredState,
+) -> Result<(), String> {
+    if desired.longest_lease > SLOWEST.max_address_lifetime() {
         return Err("no configuration has such long leases".into());
     }
-    scope.check(desired.interfaces.iter().cloned().map(Named::Interface))?;
+    scope.require_all_allowed(desired.interfaces.iter().cloned().map(Named::Interface))?;
     for frontend in &desired.frontends {
         let address = frontend.address;
-        if !has_at(scope, address, Named::Forwarded) {
+        if !has_scope_entry_for_frontend(scope, address, Named::Forwarded) {
             return Err(format!(
                 "the configuration has no forwarded service at {address}"
             ));
         }
         let mut backends = frontend.backends.iter().chain(&frontend.all_backends);
-        if let Some(backend) = backends.find(|backend| !has_backend(scope, address, **backend)) {
+        if let Some(backend) =
+            backends.find(|backend| !is_backend_in_scope(scope, address, **backend))
+        {
             return Err(format!(
                 "the configuration has no backend {backend} for {address}"
             ));
@@ -36,7 +41,7 @@ pub(super) fn check(scope: &Scope, desired: &DesiredState) -> Result<(), String>
 
 /// Whether a peer's connection may get a conntrack entry. Its backend can be any other machine: a
 /// reload may have removed it before this node started.
-pub(super) fn allows(scope: &Scope, connection: &Connection) -> bool {
+pub(super) fn is_connection_in_scope(scope: &Scope, connection: &Connection) -> bool {
     let Connection {
         client,
         frontend,
@@ -47,24 +52,32 @@ pub(super) fn allows(scope: &Scope, connection: &Connection) -> bool {
         .iter()
         .all(|end| end.is_ipv4() == frontend.is_ipv4())
         && source_port >= FIRST_SOURCE_PORT
-        && has_at(scope, frontend, Named::Forwarded)
-        && (has_backend(scope, frontend, backend) || !ThisHost.is_local(backend.ip()))
+        && has_scope_entry_for_frontend(scope, frontend, Named::Forwarded)
+        && (is_backend_in_scope(scope, frontend, backend) || !ThisHost.is_local(backend.ip()))
 }
 
 /// Whether the configuration allows `backend` for `frontend`. The forwarder can't resolve names, so
 /// for a backend with a DNS name it accepts any address that is not on this host.
-fn has_backend(scope: &Scope, frontend: SocketAddr, backend: SocketAddr) -> bool {
-    let has_name = |port| has_at(scope, frontend, |listen| Named::DnsBackend(listen, port));
-    has_at(scope, frontend, |listen| Named::Backend(listen, backend))
+fn is_backend_in_scope(scope: &Scope, frontend: SocketAddr, backend: SocketAddr) -> bool {
+    let has_name = |port| {
+        has_scope_entry_for_frontend(scope, frontend, |listen| Named::DnsBackend(listen, port))
+    };
+    has_scope_entry_for_frontend(scope, frontend, |listen| Named::Backend(listen, backend))
         || (has_name(Some(backend.port())) || has_name(None)) && !ThisHost.is_local(backend.ip())
 }
 
 /// Whether `frontend` is at a configured VIP, and the scope contains `named(listen)`, where
 /// `listen` is `frontend` itself or the wildcard address with its port.
-fn has_at(scope: &Scope, frontend: SocketAddr, named: impl Fn(SocketAddr) -> Named) -> bool {
+fn has_scope_entry_for_frontend(
+    scope: &Scope,
+    frontend: SocketAddr,
+    named: impl Fn(SocketAddr) -> Named,
+) -> bool {
     let any = SocketAddr::new(chinthe_wire::any_address(frontend.ip()), frontend.port());
-    scope.has(&Named::Vip(frontend.ip()))
-        && [frontend, any].into_iter().any(|at| scope.has(&named(at)))
+    scope.allows(&Named::Vip(frontend.ip()))
+        && [frontend, any]
+            .into_iter()
+            .any(|at| scope.allows(&named(at)))
 }
 
 #[cfg(test)]
@@ -81,7 +94,7 @@ mod tests {
             backend = [{ name = 'a', address = 'web.example:8081' }]\n\
             [[service]]\nname = 'proxied'\nlisten = ['0.0.0.0:82']\nbackend = [{ name = 'a', address = '192.0.2.11:8080' }]\n";
         let (config, _) = chinthe_config::parse(text, "F").expect("it is valid");
-        let scope = Scope::of([&config].into_iter());
+        let scope = Scope::from_configs([&config].into_iter());
         // `expected`: whether the daemon may order this backend, and whether a connection
         // replicated from a peer may use it.
         for (frontend, backend, expected) in [
@@ -109,9 +122,12 @@ mod tests {
                 backend,
                 source_port: 5000,
             };
-            let results = [check(&scope, &desired).is_ok(), allows(&scope, &connection)];
+            let results = [
+                check_desired_state_in_scope(&scope, &desired).is_ok(),
+                is_connection_in_scope(&scope, &connection),
+            ];
             assert_eq!(results, expected, "{frontend} to {backend}");
-            assert!(!allows(
+            assert!(!is_connection_in_scope(
                 &scope,
                 &Connection {
                     source_port: 443,

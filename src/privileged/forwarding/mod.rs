@@ -44,13 +44,13 @@ use std::time::Instant;
 use rustix::thread::CapabilitySet;
 
 use crate::launcher::channel::{Channel, Received, decode};
-use crate::launcher::{Launcher, Role, run_as};
+use crate::launcher::{Launcher, Role, run_confined_helper_process};
 use crate::netlink::SpareOwner;
 
 pub use crate::netlink::forward_rules::DroppingChain;
 
-pub use self::firewall::{Admission, ForwardFirewall, Obstruction, exit_towards};
-pub use self::settings::{conntrack_setting, missing_for};
+pub use self::firewall::{Admission, ForwardFirewall, Obstruction, output_interface_towards};
+pub use self::settings::{conntrack_setting, missing_sysctl_for_config};
 
 pub use self::protocol::{
     Count, DesiredState, ForwarderReport, ForwarderState, Frontend, Missing, Order,
@@ -64,7 +64,7 @@ pub use self::replica::Replica;
 
 /// Runs the forwarder process: `chinthe forwarder`, which only the launcher starts.
 pub fn main() -> ExitCode {
-    run_as(Role::Forwarder, CapabilitySet::NET_ADMIN, process::main)
+    run_confined_helper_process(Role::Forwarder, CapabilitySet::NET_ADMIN, process::main)
 }
 
 /// The fuzzing target: handles the bytes as messages of a peer, and as a conntrack entry.
@@ -94,13 +94,13 @@ impl Forwarder {
         if let Some(SpareOwner(owner)) = owner {
             channel.send(&Order::UseSpareOwner, Some(owner.as_fd()))?;
         }
-        launcher.start(Role::Forwarder, socket.as_fd())?;
+        launcher.start_helper_process(Role::Forwarder, socket.as_fd())?;
         Ok(Self(channel))
     }
 
     /// Sends an order. Fails if the forwarder is dead, or has left too many orders unread.
     pub fn send(&self, order: &Order) -> io::Result<()> {
-        self.0.add(order)?;
+        self.0.queue_message(order)?;
         self.0.flush()
     }
 
@@ -117,7 +117,7 @@ impl Forwarder {
     pub fn stop(self) {
         // The send fails only if the forwarder is dead already.
         let _ = self.send(&Order::Stop);
-        self.0.finish();
+        self.0.shut_down_and_wait_for_peer();
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags};
 
-use crate::launcher::channel::{Channel, Received, decode, poll_for};
+use crate::launcher::channel::{Channel, Received, decode, poll_with_timeout};
 use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
 use chinthe_wire::random;
 
@@ -29,7 +29,7 @@ const SHORT_SLEEP: Duration = Duration::from_millis(5);
 const LONG_SLEEP: Duration = Duration::from_millis(100);
 /// How many queued conntrack changes (the backlog after a flush or a takeover) go to the kernel in
 /// one iteration of the forwarder's loop. The replication of new connections waits meanwhile.
-const BACKLOG_PER_ROUND: usize = 1000;
+const BACKLOG_PER_ITERATION: usize = 1000;
 
 /// Runs the process until the daemon closes `socket`.
 pub(super) fn main(
@@ -73,35 +73,41 @@ impl ForwarderProcess {
         loop {
             let has_daemon = self.read_orders()?;
             if self.is_stopped {
-                return self.clean_up();
+                return self.remove_rules_and_entries();
             }
             if !has_daemon {
                 // The daemon is gone. Write all pending entries to the kernel, because the next
                 // forwarder finds only what the kernel and the other nodes have.
-                self.change_kernel(usize::MAX)?;
-                return self.clean_up_after_lease();
+                self.apply_conntrack_changes(usize::MAX)?;
+                return self.clean_up_after_vips_expire();
             }
             self.read_events()?;
             let Reconciler {
                 replica, desired, ..
             } = &self.reconciler;
-            if self.rules.maintain(desired)
+            if self.rules.restore_if_changed_or_refused(desired)
                 && replica.knows_all_connections(desired.longest_lease, Instant::now())
             {
                 // This fails while the nftables table is missing. It is tried again later, because
                 // the clients retransmit their packets.
-                let _ = self.rules.reset_lost(desired, |key| replica.is_lost(key));
+                let _ = self
+                    .rules
+                    .reset_lost_connections(desired, |key| replica.is_unknown_at_held_vip(key));
             }
-            self.change_kernel(BACKLOG_PER_ROUND)?;
+            self.apply_conntrack_changes(BACKLOG_PER_ITERATION)?;
             let missing = self.refusal.as_ref().or(self.rules.missing.as_ref());
-            self.reporter
-                .send(&self.channel, &mut self.reconciler, missing, Instant::now());
+            self.reporter.send_due_reports(
+                &self.channel,
+                &mut self.reconciler,
+                missing,
+                Instant::now(),
+            );
             if self.reconciler.is_comparison_due(Instant::now()) {
-                self.compare()?;
+                self.reconcile_with_conntrack_dump()?;
             }
             self.remove_closed_connections()?;
             if !self.reconciler.replica.has_backlog() {
-                self.wait()?;
+                self.wait_for_events()?;
             }
         }
     }
@@ -110,39 +116,40 @@ impl ForwarderProcess {
     /// removes the NAT rules. Until the VIPs have left this node, the kernel would reset the
     /// connections without the rules. Returns early if another process, such as the next forwarder,
     /// changes the table.
-    fn clean_up_after_lease(mut self) -> io::Result<()> {
+    fn clean_up_after_vips_expire(mut self) -> io::Result<()> {
         let end = Instant::now() + self.reconciler.desired.longest_lease;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
-            if self.rules.take_foreign_change() {
+            if self.rules.take_change_by_other_process() {
                 return Ok(());
             }
-            poll_for(&mut [PollFd::new(&self.rules, PollFlags::IN)], left)?;
+            poll_with_timeout(&mut [PollFd::new(&self.rules, PollFlags::IN)], left)?;
         }
-        self.clean_up()
+        self.remove_rules_and_entries()
     }
 
     /// Removes the forwarder's NAT rules and the conntrack entries of its connections from the
     /// kernel.
-    fn clean_up(mut self) -> io::Result<()> {
+    fn remove_rules_and_entries(mut self) -> io::Result<()> {
         self.rules.remove(&self.reconciler.desired)?;
         self.reconciler.replica.remove_all();
-        self.change_kernel(usize::MAX)
+        self.apply_conntrack_changes(usize::MAX)
     }
 
-    fn wait(&self) -> io::Result<()> {
+    fn wait_for_events(&self) -> io::Result<()> {
         let replica = &self.reconciler.replica;
-        let is_busy =
-            replica.unconfirmed() > 0 || replica.has_young() || self.conntrack.has_removals();
+        let is_busy = replica.unconfirmed_change_count() > 0
+            || replica.has_unreplicated_connections()
+            || self.conntrack.has_removals();
         let sockets = [
             self.channel.as_fd(),
             self.rules.as_fd(),
             self.conntrack.as_fd(),
         ];
         let mut polled = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN));
-        poll_for(&mut polled, if is_busy { SHORT_SLEEP } else { LONG_SLEEP })?;
+        poll_with_timeout(&mut polled, if is_busy { SHORT_SLEEP } else { LONG_SLEEP })?;
         let [others @ .., events] = &mut polled;
         if !events.revents().is_empty() {
-            poll_for(others, GATHERING_TIME)?;
+            poll_with_timeout(others, GATHERING_TIME)?;
         }
         Ok(())
     }
@@ -155,7 +162,8 @@ impl ForwarderProcess {
                     // Read the launcher's latest scope before checking the orders. The launcher
                     // sends a reload's scope before the daemon gets the files, so it is here by
                     // now.
-                    self.scope.update(&mut self.launcher)?;
+                    self.scope
+                        .receive_additions_from_launcher(&mut self.launcher)?;
                     for order in orders {
                         self.carry_out(order, attached.take())?;
                     }
@@ -170,7 +178,7 @@ impl ForwarderProcess {
         match order {
             Order::SetDesiredState(desired) => self.set_desired(desired)?,
             Order::Stop => self.is_stopped = true,
-            Order::UseSpareOwner => self.rules.keeper.use_spare_owner(attached),
+            Order::UseSpareOwner => self.rules.keeper.set_spare_table_owner(attached),
             Order::Deliver { from, message } => {
                 // Ignore messages that can't be decoded: the peer may run another version.
                 for message in decode(&message).unwrap_or_default() {
@@ -183,7 +191,7 @@ impl ForwarderProcess {
     }
 
     fn set_desired(&mut self, desired: DesiredState) -> io::Result<()> {
-        let refusal = limits::check(&self.scope, &desired).err();
+        let refusal = limits::check_desired_state_in_scope(&self.scope, &desired).err();
         self.refusal = refusal.map(|reason| Missing {
             reason,
             hint: OUT_OF_SCOPE.into(),
@@ -207,7 +215,7 @@ impl ForwarderProcess {
         {
             // The frontends have changed, so read the kernel's connections before the next order.
             // That order may be a peer's request for a bulk sync.
-            self.compare()?;
+            self.reconcile_with_conntrack_dump()?;
         }
         Ok(())
     }
@@ -223,22 +231,24 @@ impl ForwarderProcess {
 
     /// Compares a conntrack dump with the open connections and the desired state, and repairs the
     /// difference.
-    fn compare(&mut self) -> io::Result<()> {
+    fn reconcile_with_conntrack_dump(&mut self) -> io::Result<()> {
         let began = Instant::now();
         self.conntrack.resize_event_buffer();
         self.read_events()?;
         // Write the whole backlog to the kernel first. Entries that the dump lacks would count as
         // expired.
-        self.change_kernel(usize::MAX)?;
-        let dump = self.conntrack.dump(self.reconciler.replica.needs_ended())?;
+        self.apply_conntrack_changes(usize::MAX)?;
+        let dump = self
+            .conntrack
+            .dump(self.reconciler.replica.needs_ended_entries_in_dump())?;
         let comparison = self
             .reconciler
             .begin_comparison(&dump, own_addresses(), began);
-        self.change_kernel(0)?;
+        self.apply_conntrack_changes(0)?;
         self.read_events()?;
         self.reconciler
             .finish_comparison(comparison, Instant::now());
-        self.change_kernel(0)
+        self.apply_conntrack_changes(0)
     }
 
     /// Removes closed connections through VIPs that have moved away. Their clients may use the same
@@ -248,9 +258,9 @@ impl ForwarderProcess {
         if !self.conntrack.has_removals()
             && std::mem::take(&mut self.reconciler.has_closed_connections)
         {
-            let are_all = self
-                .conntrack
-                .queue_closed(|closed| self.reconciler.replica.is_held_elsewhere(closed))?;
+            let are_all = self.conntrack.queue_removal_of_closed(|closed| {
+                self.reconciler.replica.is_vip_held_elsewhere(closed)
+            })?;
             // Entries that still wait for their last ACK are removed after the next comparison.
             self.reconciler.findings.has_unfinished_closes |= !are_all;
         }
@@ -259,7 +269,7 @@ impl ForwarderProcess {
 
     /// Sends the pending conntrack changes to the kernel, and up to `count` of the bulk changes
     /// that a flush or a takeover has queued.
-    fn change_kernel(&mut self, count: usize) -> io::Result<()> {
+    fn apply_conntrack_changes(&mut self, count: usize) -> io::Result<()> {
         for changes in self.reconciler.take_changes(count).chunks(MAX_CHANGES) {
             let refused = self.conntrack.apply(changes)?;
             if !refused.is_empty() {
@@ -268,7 +278,7 @@ impl ForwarderProcess {
                 self.read_events()?;
                 let refused = self
                     .conntrack
-                    .apply(&self.reconciler.replace_entries(&refused))?;
+                    .apply(&self.reconciler.changes_replacing_refused_entries(&refused))?;
                 self.reconciler.port_conflicts.extend(refused);
             }
         }

@@ -94,7 +94,7 @@ impl Reconciler {
     }
 
     /// A frontend with connections that a rule of another program has translated.
-    pub(super) fn overridden(&self) -> Option<SocketAddr> {
+    pub(super) fn frontend_with_foreign_nat(&self) -> Option<SocketAddr> {
         self.findings.overridden.or(self.overridden)
     }
 
@@ -108,7 +108,7 @@ impl Reconciler {
     ) -> bool {
         let frontends = desired.frontends.iter().map(|frontend| frontend.address);
         let has_other_frontends = self.replica.set_frontends(frontends.collect());
-        self.replica.set_held(&desired.held, now);
+        self.replica.set_held_vips(&desired.held, now);
 
         if !self.desired.held.is_subset(&desired.held) {
             // This node has released a VIP. Its entries are replicas now, but still have the
@@ -136,7 +136,8 @@ impl Reconciler {
         if let Message::Changes { changes, .. } = &mut message {
             changes.retain(|change| match change {
                 ConnectionChange::Open(connection) => {
-                    self.replica.has(connection) || limits::allows(scope, connection)
+                    self.replica.has_connection(connection)
+                        || limits::is_connection_in_scope(scope, connection)
                 }
                 _ => true,
             });
@@ -146,17 +147,17 @@ impl Reconciler {
 
     /// Handles a conntrack event that this process has not caused.
     pub(super) fn handle_event(&mut self, event: &ConntrackEntry, now: Instant) {
-        let Some(entry) = event.forwarded() else {
-            if self.desired.is_overridden(event) {
+        let Some(entry) = event.as_forwarded_entry() else {
+            if self.desired.is_translated_by_other_program(event) {
                 self.findings.overridden = Some(event.key.frontend);
             }
             return;
         };
         self.findings.has_deletions |=
-            entry.state == EntryState::Deleted && self.replica.has(&entry.connection);
-        self.has_closed_connections |=
-            entry.state == EntryState::Ended && self.replica.is_held_elsewhere(&entry.connection);
-        self.replica.handle_entry(&entry, now);
+            entry.state == EntryState::Deleted && self.replica.has_connection(&entry.connection);
+        self.has_closed_connections |= entry.state == EntryState::Ended
+            && self.replica.is_vip_held_elsewhere(&entry.connection);
+        self.replica.handle_conntrack_event(&entry, now);
     }
 
     pub(super) fn is_comparison_due(&self, now: Instant) -> bool {
@@ -181,25 +182,30 @@ impl Reconciler {
     ) -> Comparison {
         self.own_addresses = own_addresses;
         let mut findings = std::mem::take(&mut self.findings);
-        let forwarded: Vec<Entry> = dump.iter().filter_map(ConntrackEntry::forwarded).collect();
+        let forwarded: Vec<Entry> = dump
+            .iter()
+            .filter_map(ConntrackEntry::as_forwarded_entry)
+            .collect();
         let missing = self.replica.handle_dump(&forwarded, began);
         for entry in dump.iter().filter(|entry| entry.state != EntryState::Ended) {
-            if self.desired.is_overridden(entry) {
+            if self.desired.is_translated_by_other_program(entry) {
                 findings.overridden = Some(entry.key.frontend);
             }
-            match self.desired.repair(entry) {
-                Some(Repair::Remove) => self.replica.end(entry.key),
+            match self.desired.needed_repair(entry) {
+                Some(Repair::Remove) => self.replica.remove_entry_and_close_everywhere(entry.key),
                 // A client's reset outside the window has shortened this timeout, without an event.
                 // The new holder has not seen the reset, and would keep the source port for days.
                 Some(Repair::Renew)
                     if entry.is_liberal
                         && entry.has_client_ended
-                        && self.replica.has_just_forwarded(entry.key) =>
+                        && self.replica.was_forwarded_before_vip_release(entry.key) =>
                 {
-                    self.replica.end(entry.key);
+                    self.replica.remove_entry_and_close_everywhere(entry.key);
                 }
-                Some(Repair::Renew) => self.replica.renew(entry.key),
-                None if entry.is_liberal => self.replica.correct_timeout(entry, began),
+                Some(Repair::Renew) => self.replica.renew_entry_timeout(entry.key),
+                None if entry.is_liberal => {
+                    self.replica.correct_timeout_after_vip_move(entry, began)
+                }
                 None => {}
             }
         }
@@ -237,7 +243,7 @@ impl Reconciler {
         };
         for connection in missing {
             self.replica
-                .handle_entry(&Entry { connection, state }, began);
+                .handle_conntrack_event(&Entry { connection, state }, began);
         }
         self.overridden = findings.overridden;
         self.has_closed_connections |= findings.has_unfinished_closes;
@@ -251,7 +257,7 @@ impl Reconciler {
     /// reach the holder untranslated, so this host must have no NAT entry for the connection.
     fn is_local_client_of_another_holder(&self, connection: &Connection) -> bool {
         self.own_addresses.contains(&connection.client.ip())
-            && self.replica.is_held_elsewhere(connection)
+            && self.replica.is_vip_held_elsewhere(connection)
     }
 
     /// Takes the pending conntrack changes, and up to `count` of the bulk changes that a flush or a
@@ -268,10 +274,13 @@ impl Reconciler {
     /// The second attempt for connections whose entry the kernel has refused: remove the entry that
     /// is in the way, then add again. That entry is of an earlier connection, or forged packets
     /// have closed it.
-    pub(super) fn replace_entries(&self, refused: &[Connection]) -> Vec<KernelChange> {
+    pub(super) fn changes_replacing_refused_entries(
+        &self,
+        refused: &[Connection],
+    ) -> Vec<KernelChange> {
         let open = refused
             .iter()
-            .filter(|connection| self.replica.has(connection));
+            .filter(|connection| self.replica.has_connection(connection));
         open.flat_map(|connection| {
             [
                 KernelChange::Remove(connection.key()),
@@ -286,10 +295,11 @@ impl Reconciler {
     /// connections.
     pub(super) fn resolve_port_conflicts(&mut self) -> Vec<[KernelChange; 3]> {
         let mut conflicts = std::mem::take(&mut self.port_conflicts);
-        let owners = self.replica.port_owners(&conflicts);
+        let owners = self.replica.snat_port_owners(&conflicts);
         conflicts.retain(|connection| {
             let is_owner = owners.get(&connection.reply_key()) == Some(&connection.key());
-            self.replica.has(connection) && (is_owner || self.replica.is_held_elsewhere(connection))
+            self.replica.has_connection(connection)
+                && (is_owner || self.replica.is_vip_held_elsewhere(connection))
         });
         let replace = |connection: Connection| {
             let [reply, original] =
@@ -406,7 +416,7 @@ mod tests {
                 ..ConntrackEntry::of(connection(1))
             }];
             reconciler.begin_comparison(&dump, own_addresses(), now);
-            assert_eq!(reconciler.replica.has(&connection(1)), is_open);
+            assert_eq!(reconciler.replica.has_connection(&connection(1)), is_open);
         }
     }
 
@@ -458,7 +468,7 @@ mod tests {
                 reconciler.take_changes(usize::MAX).contains(&Add(missing)),
                 has_deletions
             );
-            assert_eq!(reconciler.replica.has(&missing), has_deletions);
+            assert_eq!(reconciler.replica.has_connection(&missing), has_deletions);
         }
     }
 
@@ -472,7 +482,7 @@ mod tests {
                 .replica
                 .knows_all_connections(lease, now + 60 * SECOND)
         );
-        assert!(!reconciler.replica.is_lost(unknown));
+        assert!(!reconciler.replica.is_unknown_at_held_vip(unknown));
 
         reconciler.set_desired(desired(true), own_addresses(), now + 60 * SECOND);
         assert!(
@@ -485,11 +495,15 @@ mod tests {
                 .replica
                 .knows_all_connections(lease, now + 66 * SECOND)
         );
-        assert!(reconciler.replica.is_lost(unknown));
+        assert!(reconciler.replica.is_unknown_at_held_vip(unknown));
         // After `conntrack -F` the kernel doesn't know this connection, but the forwarder does, so
         // it must not count as lost.
         reconciler.handle_event(&entry(connection(1), EntryState::Deleted), now);
-        assert!(!reconciler.replica.is_lost(connection(1).key()));
+        assert!(
+            !reconciler
+                .replica
+                .is_unknown_at_held_vip(connection(1).key())
+        );
     }
 
     #[test]
@@ -518,7 +532,7 @@ mod tests {
         let (mut reconciler, now) = started(true, &[older]);
         reconciler.handle_event(&ConntrackEntry::of(newer), now + SECOND);
         assert_eq!(
-            reconciler.replace_entries(&[older, ended]),
+            reconciler.changes_replacing_refused_entries(&[older, ended]),
             [Remove(older.key()), Add(older)]
         );
         reconciler.port_conflicts = vec![older, newer, ended];

@@ -126,7 +126,7 @@ impl Known {
 
     /// Whether this node's kernel has established the connection so recently that a bulk sync which
     /// began at `bulk_sync` may lack it.
-    fn is_newer_than(&self, bulk_sync: Instant) -> bool {
+    fn may_be_missing_from_bulk_sync(&self, bulk_sync: Instant) -> bool {
         self.began
             .is_some_and(|began| began + BULK_SYNC_LAG > bulk_sync)
     }
@@ -172,7 +172,7 @@ impl Replica {
         // Only the holder closes the connections of a removed frontend. Other nodes keep their
         // replicas, because the holder's configuration may still have the service.
         let is_removed = |key: &&Key| {
-            self.holds(**key)
+            self.holds_vip_of(**key)
                 && self.frontends.contains(&key.frontend)
                 && !frontends.contains(&key.frontend)
         };
@@ -185,7 +185,7 @@ impl Replica {
     }
 
     /// Sets the addresses of the VIPs that this node holds.
-    pub fn set_held(&mut self, held: &BTreeSet<IpAddr>, now: Instant) {
+    pub fn set_held_vips(&mut self, held: &BTreeSet<IpAddr>, now: Instant) {
         if *held == self.held {
             return;
         }
@@ -196,7 +196,7 @@ impl Replica {
         }
         // This node releases a VIP, and the next holder also needs the newest connections.
         if !self.held.is_subset(held) {
-            self.send_young(now);
+            self.replicate_connections_begun_by(now);
         }
         self.released
             .extend(self.held.difference(held).map(|vip| (*vip, now)));
@@ -210,13 +210,13 @@ impl Replica {
     }
 
     /// Handles a conntrack event.
-    pub fn handle_entry(&mut self, entry: &Entry, now: Instant) {
+    pub fn handle_conntrack_event(&mut self, entry: &Entry, now: Instant) {
         let Entry { connection, state } = *entry;
         let key = connection.key();
-        let is_held = self.holds(key);
+        let is_held = self.holds_vip_of(key);
         match state {
             EntryState::Open => {
-                self.begin(
+                self.add_local_connection(
                     Known {
                         is_young: is_held,
                         ..Known::new(connection, Some(now))
@@ -224,13 +224,15 @@ impl Replica {
                     true,
                 );
             }
-            _ if !self.has(&connection) => {}
+            _ if !self.has_connection(&connection) => {}
             // A new handshake on a known connection means that the client has reused its port,
             // before the former holder has reported the end of the old connection.
             EntryState::Opening if is_held => self.close_everywhere(key),
             EntryState::Opening => {}
-            EntryState::Ended if is_held || self.has_just_forwarded(key) => self.close_ended(key),
-            EntryState::Expired if is_held => self.close_ended(key),
+            EntryState::Ended if is_held || self.was_forwarded_before_vip_release(key) => {
+                self.close_connection_ended_in_kernel(key)
+            }
+            EntryState::Expired if is_held => self.close_connection_ended_in_kernel(key),
             // The connection continues, so add its entry again. Either another program has deleted
             // the entry, or it is a replica. A replica sees no real packets, so it expires by
             // itself, and only forged packets can end it.
@@ -241,13 +243,13 @@ impl Replica {
     }
 
     /// Whether this node has held the connection's VIP a moment ago, and had the connection then.
-    pub(super) fn has_just_forwarded(&self, key: Key) -> bool {
+    pub(super) fn was_forwarded_before_vip_release(&self, key: Key) -> bool {
         let is_own = |known: &Known| known.began.is_some() || known.is_renewed;
         self.released.contains_key(&key.frontend.ip()) && self.open.get(&key).is_some_and(is_own)
     }
 
     /// Ends a connection on all nodes, because it has ended in this node's kernel.
-    fn close_ended(&mut self, key: Key) {
+    fn close_connection_ended_in_kernel(&mut self, key: Key) {
         // The forwarder may have renewed the entry after it had closed, because it reads the events
         // late. Shorten its timeout again, or it would occupy its source port for days.
         if self.open.get(&key).is_some_and(|known| known.is_renewed) {
@@ -258,7 +260,7 @@ impl Replica {
 
     /// Whether the next conntrack dump has to include ended connections. Only a holder's first dump
     /// does, so that they are not restored from the peers' replicas.
-    pub(super) fn needs_ended(&self) -> bool {
+    pub(super) fn needs_ended_entries_in_dump(&self) -> bool {
         !self.has_dump && !self.held.is_empty()
     }
 
@@ -273,7 +275,7 @@ impl Replica {
                 .map(|entry| entry.connection.key())
                 .collect()
         };
-        if self.needs_ended() {
+        if self.needs_ended_entries_in_dump() {
             self.recovery = Some(Recovery {
                 until: now + RECOVERY_TIME,
                 ended: keys(EntryState::Ended),
@@ -283,8 +285,8 @@ impl Replica {
         for Entry { connection, .. } in in_state(EntryState::Open) {
             // On a node without the VIP the entry is a replica, which an earlier forwarder has
             // added. So it has no start time.
-            let began = self.holds(connection.key()).then_some(now);
-            self.begin(Known::new(*connection, began), had_dump && began.is_some());
+            let began = self.holds_vip_of(connection.key()).then_some(now);
+            self.add_local_connection(Known::new(*connection, began), had_dump && began.is_some());
         }
         let dumped = keys(EntryState::Open);
         self.open
@@ -295,15 +297,15 @@ impl Replica {
     }
 
     /// Whether the table has exactly this connection as open, with the same backend and SNAT port.
-    pub(super) fn has(&self, connection: &Connection) -> bool {
+    pub(super) fn has_connection(&self, connection: &Connection) -> bool {
         self.open
             .get(&connection.key())
             .is_some_and(|known| known.connection == *connection)
     }
 
     /// Whether this node holds the VIP of this connection, and doesn't have the connection.
-    pub(super) fn is_lost(&self, key: Key) -> bool {
-        self.holds(key) && !self.open.contains_key(&key)
+    pub(super) fn is_unknown_at_held_vip(&self, key: Key) -> bool {
+        self.holds_vip_of(key) && !self.open.contains_key(&key)
     }
 
     /// Whether this holder can be sure to know all connections, so that it may reset unknown ones.
@@ -316,8 +318,8 @@ impl Replica {
     }
 
     /// Whether the connection is to one of the services, and this node does not hold its VIP.
-    pub(super) fn is_held_elsewhere(&self, connection: &Connection) -> bool {
-        !self.holds(connection.key()) && self.frontends.contains(&connection.frontend)
+    pub(super) fn is_vip_held_elsewhere(&self, connection: &Connection) -> bool {
+        !self.holds_vip_of(connection.key()) && self.frontends.contains(&connection.frontend)
     }
 
     /// For the [SNAT source port](Connection::reply_key) of each of these connections, the
@@ -326,7 +328,7 @@ impl Replica {
     ///
     /// The newest connection keeps the port, because a backend accepts it only if the older one has
     /// ended.
-    pub(super) fn port_owners(&self, connections: &[Connection]) -> HashMap<Key, Key> {
+    pub(super) fn snat_port_owners(&self, connections: &[Connection]) -> HashMap<Key, Key> {
         let ports: HashSet<Key> = connections.iter().map(Connection::reply_key).collect();
         let mut all: Vec<&Known> = self
             .open
@@ -342,27 +344,27 @@ impl Replica {
     /// Stores a connection from this node's kernel, unless it is known already, and schedules its
     /// replication. With `is_new` it counts as a new connection in the statistics, because no node
     /// has counted it yet.
-    fn begin(&mut self, known: Known, is_new: bool) {
+    fn add_local_connection(&mut self, known: Known, is_new: bool) {
         let connection = known.connection;
         let key = connection.key();
         // Ignore connections to other addresses than the frontends: other software on this host
         // uses NAT too.
-        if self.has(&connection) || !self.frontends.contains(&key.frontend) {
+        if self.has_connection(&connection) || !self.frontends.contains(&key.frontend) {
             return;
         }
         self.close_everywhere(key);
         self.insert(known);
-        self.count(&connection).begun += u64::from(is_new);
+        self.counters_mut(&connection).begun += u64::from(is_new);
         let young_since = if known.is_young { known.began } else { None };
         match young_since {
             Some(began) => self.young.push_back((began, key)),
-            None => self.send_connection(connection),
+            None => self.replicate_connection(connection),
         }
     }
 
     /// Sends the connections to the peers that are not replicated yet and began at or before
     /// `until`.
-    fn send_young(&mut self, until: Instant) {
+    fn replicate_connections_begun_by(&mut self, until: Instant) {
         while let Some((began, key)) = self
             .young
             .front()
@@ -377,15 +379,15 @@ impl Replica {
             {
                 known.is_young = false;
                 let connection = known.connection;
-                self.send_connection(connection);
+                self.replicate_connection(connection);
             }
         }
     }
 
-    fn send_connection(&mut self, connection: Connection) {
+    fn replicate_connection(&mut self, connection: Connection) {
         // Without the VIP this node's entry misses packets, so it has to accept any sequence
         // number.
-        if !self.holds(connection.key()) {
+        if !self.holds_vip_of(connection.key()) {
             self.moved.push_back(connection.key());
         }
         self.send_to_peers(&ConnectionChange::Open(connection));
@@ -409,21 +411,23 @@ impl Replica {
                     let mut changes = vec![ConnectionChange::Held(
                         self.released.keys().copied().collect(),
                     )];
-                    changes.extend(bulk_sync(&self.held, &self.open));
+                    changes.extend(bulk_sync_changes(&self.held, &self.open));
                     peer.outgoing = Some(Outgoing::new(stream, changes));
                     // A peer that asks for a new stream has probably restarted, and has lost its
                     // stream to this node too. Confirm at once, so that this node learns of that
                     // and asks for a new one.
-                    peer.incoming.confirm_now();
+                    peer.incoming.make_confirmation_due();
                 }
             }
             Message::Next { stream, number } => {
                 match peer.outgoing.as_mut().filter(|own| own.stream == stream) {
-                    Some(outgoing) => self.progress += u64::from(outgoing.confirm(number, now)),
+                    Some(outgoing) => {
+                        self.progress += u64::from(outgoing.handle_confirmation(number, now))
+                    }
                     None => self.replies.push((from, Message::Unknown { stream })),
                 }
             }
-            Message::Unknown { stream } => peer.incoming.restart(stream),
+            Message::Unknown { stream } => peer.incoming.restart_if_unknown_to_sender(stream),
             Message::Changes {
                 stream,
                 number,
@@ -432,7 +436,7 @@ impl Replica {
                 let changes = peer.incoming.receive(stream, number, changes);
                 self.progress += u64::from(!peer.is_complete && !changes.is_empty());
                 for change in changes {
-                    self.apply(from, change, now);
+                    self.apply_peer_change(from, change, now);
                 }
             }
         }
@@ -440,7 +444,7 @@ impl Replica {
 
     /// Whether the VIP's holder has provided its connections, which are authoritative. The holder
     /// is this node, or a peer whose bulk sync is complete.
-    fn is_known_by_holder(&self, vip: IpAddr) -> bool {
+    fn has_connections_from_holder(&self, vip: IpAddr) -> bool {
         self.held.contains(&vip) && !self.lacks_connections
             || self
                 .peers
@@ -448,7 +452,7 @@ impl Replica {
                 .any(|peer| peer.is_complete && peer.held.contains(&vip))
     }
 
-    fn apply(&mut self, from: IpAddr, change: ConnectionChange, now: Instant) {
+    fn apply_peer_change(&mut self, from: IpAddr, change: ConnectionChange, now: Instant) {
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
@@ -476,16 +480,18 @@ impl Replica {
                 // Don't trust a bulk sync from a node that doesn't hold the VIP, except during
                 // recovery. The connection may have ended while that peer's forwarder was not
                 // running.
-                if bulk_sync.is_some() && !peer.held.contains(&vip) && self.is_known_by_holder(vip)
+                if bulk_sync.is_some()
+                    && !peer.held.contains(&vip)
+                    && self.has_connections_from_holder(vip)
                 {
-                    return self.recover(connection);
+                    return self.restore_from_peer_replica(connection);
                 }
-                let is_held = self.holds(key);
+                let is_held = self.holds_vip_of(key);
                 let stays = |known: &Known| {
                     known.connection == connection
                         || bulk_sync
                             .or(is_held.then_some(now))
-                            .is_some_and(|at| known.is_newer_than(at))
+                            .is_some_and(|at| known.may_be_missing_from_bulk_sync(at))
                 };
                 if !self.open.get(&key).is_some_and(stays) {
                     self.add_replica(connection);
@@ -500,7 +506,9 @@ impl Replica {
                 // Ignore the close if this holder has only just established the connection: the
                 // former holder then means an earlier connection from the same client port.
                 let began = self.open.get(&key).and_then(|known| known.began);
-                if !(self.holds(key) && began.is_some_and(|began| now < began + RESYNC_DELAY)) {
+                if !(self.holds_vip_of(key)
+                    && began.is_some_and(|began| now < began + RESYNC_DELAY))
+                {
                     self.remove_replica(key);
                 }
             }
@@ -526,7 +534,7 @@ impl Replica {
                 // deterministic.
                 absent.sort_unstable_by_key(|known| known.connection);
                 for known in absent {
-                    if known.is_newer_than(began) {
+                    if known.may_be_missing_from_bulk_sync(began) {
                         self.send_to_peers(&ConnectionChange::Open(known.connection));
                     } else {
                         self.remove_replica(known.connection.key());
@@ -538,13 +546,13 @@ impl Replica {
 
     /// Restores a connection from a peer's replica, if its entry was deleted from this holder's
     /// kernel before the forwarder started.
-    fn recover(&mut self, connection: Connection) {
+    fn restore_from_peer_replica(&mut self, connection: Connection) {
         let key = connection.key();
         let may_be_open = self
             .recovery
             .as_ref()
             .is_some_and(|recovery| !recovery.ended.contains(&key));
-        if may_be_open && self.is_lost(key) {
+        if may_be_open && self.is_unknown_at_held_vip(key) {
             self.add_replica(connection);
             // Send the connection to all peers, because this node's bulk sync lacked it and may
             // have removed it there.
@@ -557,28 +565,33 @@ impl Replica {
         self.recovery.take_if(|recovery| now >= recovery.until);
         self.released.retain(|_, at| now < *at + RELEASE_TIME);
         if let Some(until) = now.checked_sub(REPLICATION_AGE) {
-            self.send_young(until);
+            self.replicate_connections_begun_by(until);
         }
         if self.bulk_sync_at.take_if(|at| now >= *at).is_some() && !self.held.is_empty() {
-            let changes = bulk_sync(&self.held, &self.open);
+            let changes = bulk_sync_changes(&self.held, &self.open);
             for outgoing in self.streams_mut() {
                 outgoing.add_bulk_sync(&changes);
             }
         }
         let mut messages = std::mem::take(&mut self.replies);
         for (address, peer) in &mut self.peers {
-            messages.extend(peer.incoming.due(now).map(|message| (*address, message)));
+            messages.extend(
+                peer.incoming
+                    .take_due_confirmation(now)
+                    .map(|message| (*address, message)),
+            );
             if let Some(outgoing) = &mut peer.outgoing {
                 messages.extend(
                     outgoing
-                        .due(now)
+                        .take_due_messages(now)
                         .into_iter()
                         .map(|message| (*address, message)),
                 );
             }
             // Drop the stream to a peer that is too far behind. The peer then asks for a new
             // stream, which begins with a bulk sync.
-            peer.outgoing.take_if(|outgoing| outgoing.is_too_long());
+            peer.outgoing
+                .take_if(|outgoing| outgoing.is_recipient_too_far_behind());
         }
         messages
     }
@@ -617,7 +630,7 @@ impl Replica {
 
     /// The state of the bulk syncs: from which peers one has arrived, and which peers have
     /// confirmed this node's connections.
-    pub fn bulk_syncs(&self, now: Instant) -> Transfers {
+    pub fn bulk_sync_state(&self, now: Instant) -> Transfers {
         let select = |is_selected: &dyn Fn(&Peer) -> bool| {
             self.peers
                 .iter()
@@ -637,9 +650,9 @@ impl Replica {
     }
 
     /// The replication delay: the time until the slowest peer confirms a change of a connection.
-    pub(super) fn delay(&self, now: Instant) -> Duration {
+    pub(super) fn replication_delay(&self, now: Instant) -> Duration {
         self.streams()
-            .map(|stream| stream.delay(now))
+            .map(|stream| stream.replication_delay(now))
             .max()
             .unwrap_or_default()
     }
@@ -656,13 +669,16 @@ impl Replica {
     }
 
     /// The number of changes that the slowest peer has not confirmed.
-    pub(super) fn unconfirmed(&self) -> usize {
-        self.streams().map(Outgoing::unconfirmed).max().unwrap_or(0)
+    pub(super) fn unconfirmed_change_count(&self) -> usize {
+        self.streams()
+            .map(Outgoing::unconfirmed_change_count)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Whether some connections may still wait for their replication, because they are younger than
     /// `REPLICATION_AGE`.
-    pub(super) fn has_young(&self) -> bool {
+    pub(super) fn has_unreplicated_connections(&self) -> bool {
         !self.young.is_empty()
     }
 
@@ -673,27 +689,27 @@ impl Replica {
     /// Sets the counters of new connections to zero, after the daemon has got the
     /// [`counts`](Self::counts). Backends without open connections are dropped, because a DNS name
     /// can keep resolving to new addresses.
-    pub(super) fn restart_counts(&mut self) {
+    pub(super) fn reset_begun_counts(&mut self) {
         self.counts.retain(|_, count| count.open > 0);
         self.counts.values_mut().for_each(|count| count.begun = 0);
     }
 
     /// Stores a connection, in place of any other with the same client and frontend.
     fn insert(&mut self, known: Known) {
-        self.forget(known.connection.key());
+        self.remove_from_table(known.connection.key());
         self.open.insert(known.connection.key(), known);
-        self.count(&known.connection).open += 1;
+        self.counters_mut(&known.connection).open += 1;
     }
 
-    fn forget(&mut self, key: Key) -> Option<Known> {
+    fn remove_from_table(&mut self, key: Key) -> Option<Known> {
         let known = self.open.remove(&key)?;
-        self.count(&known.connection).open -= 1;
+        self.counters_mut(&known.connection).open -= 1;
         Some(known)
     }
 
     /// Removes a connection's conntrack entry from the kernel, and ends the connection on all
     /// nodes.
-    pub(super) fn end(&mut self, key: Key) {
+    pub(super) fn remove_entry_and_close_everywhere(&mut self, key: Key) {
         self.remove_entry(key);
         self.close_everywhere(key);
     }
@@ -705,8 +721,8 @@ impl Replica {
     }
 
     /// Restarts the timeout of an open connection's entry.
-    pub(super) fn renew(&mut self, key: Key) {
-        let is_held = self.holds(key);
+    pub(super) fn renew_entry_timeout(&mut self, key: Key) {
+        let is_held = self.holds_vip_of(key);
         if let Some(known) = self.open.get_mut(&key) {
             known.is_renewed |= is_held;
             self.kernel_changes.push(KernelChange::Renew(key));
@@ -718,8 +734,8 @@ impl Replica {
     ///
     /// Such an entry lets packets outside its window pass, but doesn't record them. If the last
     /// recorded packet has caused the [`SHORT_TIMEOUT`], each later one does so, too.
-    pub(super) fn correct_timeout(&mut self, entry: &ConntrackEntry, now: Instant) {
-        let is_held = self.holds(entry.key);
+    pub(super) fn correct_timeout_after_vip_move(&mut self, entry: &ConntrackEntry, now: Instant) {
+        let is_held = self.holds_vip_of(entry.key);
         let known = if is_held {
             self.open.get_mut(&entry.key)
         } else {
@@ -743,7 +759,10 @@ impl Replica {
 
     /// Forgets a connection that has ended on this node, and tells the peers if it was replicated.
     fn close_everywhere(&mut self, key: Key) {
-        if self.forget(key).is_some_and(|known| !known.is_young) {
+        if self
+            .remove_from_table(key)
+            .is_some_and(|known| !known.is_young)
+        {
             if let Some(recovery) = &mut self.recovery {
                 recovery.ended.insert(key);
             }
@@ -753,12 +772,12 @@ impl Replica {
 
     /// Forgets a connection that has ended on another node, and removes its entry from this kernel.
     fn remove_replica(&mut self, key: Key) {
-        if self.forget(key).is_some() {
+        if self.remove_from_table(key).is_some() {
             self.remove_entry(key);
         }
     }
 
-    fn count(
+    fn counters_mut(
         &mut self,
         &Connection {
             frontend, backend, ..
@@ -785,7 +804,7 @@ impl Replica {
     }
 
     /// Whether this node holds the VIP of a connection.
-    fn holds(&self, key: Key) -> bool {
+    fn holds_vip_of(&self, key: Key) -> bool {
         self.held.contains(&key.frontend.ip())
     }
 
@@ -804,7 +823,7 @@ impl Replica {
 
 /// The changes of a bulk sync: the held VIPs, and all connections that are old enough to be
 /// replicated.
-fn bulk_sync(held: &BTreeSet<IpAddr>, open: &HashMap<Key, Known>) -> Vec<ConnectionChange> {
+fn bulk_sync_changes(held: &BTreeSet<IpAddr>, open: &HashMap<Key, Known>) -> Vec<ConnectionChange> {
     let mut connections: Vec<Connection> = open
         .values()
         .filter(|known| !known.is_young)
@@ -882,13 +901,13 @@ mod tests {
 
         fn event(&mut self, host: u8, entry: Entry) {
             let now = self.now;
-            self.node(host).handle_entry(&entry, now);
+            self.node(host).handle_conntrack_event(&entry, now);
         }
 
         fn hold(&mut self, host: u8, vips: &[IpAddr]) {
             let now = self.now;
             self.node(host)
-                .set_held(&vips.iter().copied().collect(), now);
+                .set_held_vips(&vips.iter().copied().collect(), now);
         }
 
         fn settle(&mut self) {
@@ -960,12 +979,20 @@ mod tests {
         );
         cluster.start(24);
         assert_eq!(
-            cluster.node(24).bulk_syncs(Instant::now()).received.len(),
+            cluster
+                .node(24)
+                .bulk_sync_state(Instant::now())
+                .received
+                .len(),
             0
         );
         assert_eq!(cluster.kernel_changes(24), [KernelChange::Add(two)]);
         assert_eq!(
-            cluster.node(24).bulk_syncs(Instant::now()).received.len(),
+            cluster
+                .node(24)
+                .bulk_sync_state(Instant::now())
+                .received
+                .len(),
             3
         );
     }
@@ -1110,8 +1137,8 @@ mod tests {
                 .contains(&KernelChange::Add(deleted))
         );
         for host in [21, 22, 23] {
-            let has =
-                [deleted, ended, ends_later].map(|connection| cluster.node(host).has(&connection));
+            let has = [deleted, ended, ends_later]
+                .map(|connection| cluster.node(host).has_connection(&connection));
             assert_eq!(has, [true, false, false], "node {host}");
         }
     }
@@ -1126,7 +1153,7 @@ mod tests {
         cluster.hold(21, &[VIP]);
         cluster.event(21, open(connection(2, 11)));
         cluster.exchange(8);
-        assert!(cluster.node(22).has(&connection(2, 11)));
+        assert!(cluster.node(22).has_connection(&connection(2, 11)));
     }
 
     #[test]
@@ -1262,7 +1289,7 @@ mod tests {
         );
         assert!(!changes.is_empty());
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(missed)]);
-        assert!(cluster.node(23).has(&missed));
+        assert!(cluster.node(23).has_connection(&missed));
     }
 
     #[test]
@@ -1275,7 +1302,7 @@ mod tests {
         cluster.event(22, open(live));
         cluster.hold(21, &[]);
         assert_eq!(cluster.kernel_changes(22), []);
-        assert!(cluster.node(21).has(&live));
+        assert!(cluster.node(21).has_connection(&live));
     }
 
     fn ended(connection: Connection) -> Entry {
@@ -1354,7 +1381,8 @@ mod tests {
         cluster.exchange(1000);
         cluster.event(21, ended(later));
         cluster.settle();
-        let stay = [at_rest, after_move, later, new].map(|one| cluster.node(22).has(&one));
+        let stay =
+            [at_rest, after_move, later, new].map(|one| cluster.node(22).has_connection(&one));
         assert_eq!(stay, [true, false, true, true]);
     }
 
@@ -1365,8 +1393,8 @@ mod tests {
         for connection in [renewed, used_again, plain] {
             cluster.event(21, open(connection));
         }
-        cluster.node(21).renew(renewed.key());
-        cluster.node(21).renew(used_again.key());
+        cluster.node(21).renew_entry_timeout(renewed.key());
+        cluster.node(21).renew_entry_timeout(used_again.key());
         cluster.kernel_changes(21);
         for connection in [renewed, used_again, plain] {
             cluster.event(21, ended(connection));
@@ -1397,7 +1425,7 @@ mod tests {
 
             let arrives = |cluster: &mut Cluster| {
                 let now = cluster.now;
-                cluster.node(22).apply(
+                cluster.node(22).apply_peer_change(
                     address(21, 0).ip(),
                     ConnectionChange::Closed(reused.key()),
                     now,
@@ -1414,7 +1442,7 @@ mod tests {
                 arrives(&mut cluster);
             }
             assert_eq!(cluster.node(22).take_kernel_changes(usize::MAX), []);
-            assert!(cluster.node(22).has(&reused));
+            assert!(cluster.node(22).has_connection(&reused));
         }
     }
 
@@ -1429,8 +1457,8 @@ mod tests {
         assert!((1..5000).contains(&cluster.node(22).open.len()));
         let now = cluster.now;
         cluster.node(22).set_peers(&BTreeSet::new(), || 0);
-        cluster.node(22).set_held(&[VIP].into(), now);
-        cluster.node(21).set_held(&BTreeSet::new(), now);
+        cluster.node(22).set_held_vips(&[VIP].into(), now);
+        cluster.node(21).set_held_vips(&BTreeSet::new(), now);
         cluster
             .node(22)
             .set_peers(&[address(21, 0).ip()].into(), || rand_id(22));
@@ -1461,7 +1489,7 @@ mod tests {
         };
         assert_eq!(counts(cluster.node(21)), [(2, 2), (1, 2)]);
         assert_eq!(counts(cluster.node(22)), [(2, 0), (1, 0)]);
-        assert_eq!(cluster.node(21).unconfirmed(), 0);
+        assert_eq!(cluster.node(21).unconfirmed_change_count(), 0);
     }
 
     #[test]
@@ -1472,7 +1500,7 @@ mod tests {
         cluster.event(21, open(connection(1, 12)));
         let node = cluster.node(21);
         assert_eq!(node.counts().len(), 2);
-        node.restart_counts();
+        node.reset_begun_counts();
         let Connection {
             frontend, backend, ..
         } = connection(1, 12);

@@ -37,31 +37,35 @@ impl Reporter {
     }
 
     /// Sends the reports that are due. `missing`: why the kernel does not forward.
-    pub(super) fn send(
+    pub(super) fn send_due_reports(
         &mut self,
         channel: &Channel,
         reconciler: &mut Reconciler,
         missing: Option<&Missing>,
         now: Instant,
     ) {
-        let overridden = reconciler.overridden();
+        let overridden = reconciler.frontend_with_foreign_nat();
         let replica = &mut reconciler.replica;
         for (to, message) in replica.due_messages(now) {
             // If the daemon's socket is full, the message is lost, and the stream retransmits it.
             let _ = encode(&message)
-                .and_then(|message| channel.add(&ForwarderReport::Send { to, message }));
+                .and_then(|message| channel.queue_message(&ForwarderReport::Send { to, message }));
         }
         let state = ForwarderState {
             missing: missing.cloned(),
             unconfined: self.unconfined.clone(),
             overridden,
-            transfers: replica.bulk_syncs(now),
-            delay: replica.delay(now),
-            unconfirmed: replica.unconfirmed() as u64,
+            transfers: replica.bulk_sync_state(now),
+            delay: replica.replication_delay(now),
+            unconfirmed: replica.unconfirmed_change_count() as u64,
             counts: replica.counts(),
         };
-        if self.is_due(&state, now) && channel.add(&ForwarderReport::State(state.clone())).is_ok() {
-            replica.restart_counts();
+        if self.is_state_report_due(&state, now)
+            && channel
+                .queue_message(&ForwarderReport::State(state.clone()))
+                .is_ok()
+        {
+            replica.reset_begun_counts();
             self.last_state = Some((
                 ForwarderState {
                     counts: replica.counts(),
@@ -70,25 +74,25 @@ impl Reporter {
                 now,
             ));
         }
-        if now >= self.heartbeat_at && channel.add(&ForwarderReport::Heartbeat).is_ok() {
+        if now >= self.heartbeat_at && channel.queue_message(&ForwarderReport::Heartbeat).is_ok() {
             self.heartbeat_at = now + HEARTBEAT_INTERVAL;
         }
         if now >= self.read_firewall_at {
             self.read_firewall_at = now + FIREWALL_INTERVAL;
-            self.send_firewall(channel);
+            self.send_firewall_chains_if_changed(channel);
         }
         let _ = channel.flush();
     }
 
-    fn send_firewall(&mut self, channel: &Channel) {
+    fn send_firewall_chains_if_changed(&mut self, channel: &Channel) {
         // Reading the chains fails while another program replaces them. The next interval tries
         // again.
-        let Ok(chains) = forward_rules::dropping_chains() else {
+        let Ok(chains) = forward_rules::dropping_forward_chains() else {
             return;
         };
         if self.firewall.as_ref() != Some(&chains)
             && channel
-                .add(&ForwarderReport::Firewall(chains.clone()))
+                .queue_message(&ForwarderReport::Firewall(chains.clone()))
                 .is_ok()
         {
             self.firewall = Some(chains);
@@ -97,7 +101,7 @@ impl Reporter {
 
     /// Whether `state` has to be reported now. A change that affects the election is reported at
     /// once, other changes after `COUNT_INTERVAL`.
-    fn is_due(&self, state: &ForwarderState, now: Instant) -> bool {
+    fn is_state_report_due(&self, state: &ForwarderState, now: Instant) -> bool {
         self.last_state.as_ref().is_none_or(|(last, sent_at)| {
             let is_urgent = last.missing != state.missing
                 || last.transfers.received != state.transfers.received
@@ -116,7 +120,7 @@ mod tests {
         let now = Instant::now();
         let last = ForwarderState::default();
         let mut reporter = Reporter::new(None, now);
-        assert!(reporter.is_due(&last, now));
+        assert!(reporter.is_state_report_due(&last, now));
         reporter.last_state = Some((last.clone(), now));
         let mut synced = last.clone();
         synced.transfers.received.insert([192, 0, 2, 22].into());
@@ -128,8 +132,9 @@ mod tests {
             unconfirmed: 1,
             ..last.clone()
         };
-        let due_at =
-            |at| [&last, &synced, &failed, &counted].map(|state| reporter.is_due(state, at));
+        let due_at = |at| {
+            [&last, &synced, &failed, &counted].map(|state| reporter.is_state_report_due(state, at))
+        };
         assert_eq!(due_at(now), [false, true, true, false]);
         assert_eq!(due_at(now + COUNT_INTERVAL), [false, true, true, true]);
     }

@@ -8,11 +8,11 @@ use socket2::{Domain, Socket, Type};
 
 use crate::netlink::Version;
 use crate::netlink::keeper::{Group, Keeper};
-use crate::netlink::nf_tables::{Batch, TableName, dump_elements, element, keys};
+use crate::netlink::nf_tables::{Batch, TableName, dump_elements, element, parse_element_keys};
 use chinthe_core::guard::Part;
 
 use super::protocol::{DesiredState, Key, Missing};
-use super::settings::missing_setting;
+use super::settings::missing_forwarding_sysctl;
 use super::table::{self, FAMILY, LONGEST_RETRANSMISSION};
 
 /// The time between two checks whether the kernel still forwards, and between two attempts to
@@ -59,37 +59,41 @@ impl Rules {
     pub(super) fn install(&mut self, desired: &DesiredState) {
         self.keeper
             .set_with_spare(Part::Forwarding, &table_name(desired), |name| {
-                let mut table = table::install(name, &desired.frontends);
-                table::add_node_checks(&mut table, &desired.frontends, &desired.interfaces);
+                let mut table = table::build_nat_table(name, &desired.frontends);
+                table::add_node_path_check_rules(
+                    &mut table,
+                    &desired.frontends,
+                    &desired.interfaces,
+                );
                 table.optional = table::optional_rules(name).into();
                 vec![table]
             });
-        self.check(desired);
+        self.check_kernel_forwards(desired);
     }
 
     /// Installs the rules again if another program has changed them, or if the kernel has refused
     /// them. Returns whether the periodic check was due.
-    pub(super) fn maintain(&mut self, desired: &DesiredState) -> bool {
-        let was_changed = self.take_foreign_change();
+    pub(super) fn restore_if_changed_or_refused(&mut self, desired: &DesiredState) -> bool {
+        let was_changed = self.take_change_by_other_process();
         // Do nothing before the daemon's first order, because the table's name and content are
         // still unknown.
         if desired.frontends.is_empty() {
             return false;
         }
         let is_due = Instant::now() >= self.check_at;
-        let is_refused = self.keeper.refusal(MAIN).is_some();
+        let is_refused = self.keeper.last_refusal(MAIN).is_some();
         if was_changed || is_due && is_refused {
-            self.keeper.restore(MAIN);
+            self.keeper.rewrite_tables(MAIN);
         }
         self.keeper.repair_missed_changes();
         // The forwarder of a crashed daemon owns the spare table until it ends.
         let is_spare_due =
-            !is_refused && self.keeper.refusal(SPARE) == Some(io::ErrorKind::PermissionDenied);
+            !is_refused && self.keeper.last_refusal(SPARE) == Some(io::ErrorKind::PermissionDenied);
         if is_spare_due {
-            self.keeper.restore(SPARE);
+            self.keeper.rewrite_tables(SPARE);
         }
         if was_changed || is_due || is_spare_due {
-            self.check(desired);
+            self.check_kernel_forwards(desired);
         }
         is_due
     }
@@ -99,7 +103,7 @@ impl Rules {
     /// with a TCP reset.
     ///
     /// The rules can't decide that alone: after `conntrack -F` no packet fits an entry.
-    pub(super) fn reset_lost(
+    pub(super) fn reset_lost_connections(
         &mut self,
         desired: &DesiredState,
         is_lost: impl Fn(Key) -> bool,
@@ -108,12 +112,16 @@ impl Rules {
         let request = |bytes| self.keeper.requests.send(bytes).wait_blocking();
         let may_commit = Instant::now() >= self.transaction_at;
         for version in Version::ALL {
-            let set = version.named("unknown");
-            let dump = request(dump_elements(FAMILY, &name, &set))?.accepted()?;
+            let set = version.name_with_version_suffix("unknown");
+            let dump = request(dump_elements(FAMILY, &name, &set))?.into_result()?;
             let mut remaining = Vec::new();
-            for element in dump.iter().flat_map(|part| keys(part)) {
-                if let Some(key) = table::read_key(element)
-                    && send_verdict(key, table::verdict_mark(&name, is_lost(key))).is_err()
+            for element in dump.iter().flat_map(|part| parse_element_keys(part)) {
+                if let Some(key) = table::parse_connection_key(element)
+                    && send_lost_verdict_datagram(
+                        key,
+                        table::lost_verdict_packet_mark(&name, is_lost(key)),
+                    )
+                    .is_err()
                 {
                     remaining.push(element);
                 }
@@ -122,11 +130,11 @@ impl Rules {
                 self.transaction_at = Instant::now() + TRANSACTION_INTERVAL;
                 let lost = remaining
                     .into_iter()
-                    .filter(|key| table::read_key(key).is_some_and(&is_lost));
+                    .filter(|key| table::parse_connection_key(key).is_some_and(&is_lost));
                 let mut batch = Batch::new(FAMILY, &name);
                 batch.empty_set(&set);
                 batch.add_expiring_elements(
-                    &version.named("lost"),
+                    &version.name_with_version_suffix("lost"),
                     lost.map(element),
                     LONGEST_RETRANSMISSION,
                 );
@@ -138,29 +146,29 @@ impl Rules {
 
     /// Reads the queued nftables events. Returns whether another process has changed the
     /// forwarder's table since the last call.
-    pub(super) fn take_foreign_change(&mut self) -> bool {
-        !self.keeper.take_foreign_changes().is_empty()
+    pub(super) fn take_change_by_other_process(&mut self) -> bool {
+        !self.keeper.take_groups_changed_by_others().is_empty()
     }
 
     /// Removes the main table. The kernel removes the spare table when the last copy of its owner's
     /// socket is closed.
     pub(super) fn remove(&mut self, desired: &DesiredState) -> io::Result<()> {
         self.keeper
-            .set(MAIN, vec![Batch::removal(FAMILY, &table_name(desired))]);
-        self.keeper.flush().wait_blocking()
+            .set_desired_tables(MAIN, vec![Batch::removal(FAMILY, &table_name(desired))]);
+        self.keeper.request_barrier().wait_blocking()
     }
 
     /// Waits until the kernel has the rules, and records in `missing` why it doesn't forward.
-    fn check(&mut self, desired: &DesiredState) {
-        let _ = self.keeper.flush().wait_blocking();
+    fn check_kernel_forwards(&mut self, desired: &DesiredState) {
+        let _ = self.keeper.request_barrier().wait_blocking();
         let frontends = desired.frontends.iter().map(|frontend| &frontend.address);
-        self.missing = match self.keeper.take_results().pop() {
+        self.missing = match self.keeper.take_write_results().pop() {
             Some((_, Some(error))) => Some(Missing {
                 reason: format!("the kernel refused the rules: {error}"),
                 hint: "it needs nf_tables with NAT (Linux 5.2, the modules nft_nat and nft_numgen)"
                     .into(),
             }),
-            _ => missing_setting(&desired.interfaces, frontends),
+            _ => missing_forwarding_sysctl(&desired.interfaces, frontends),
         };
         self.check_at = Instant::now() + CHECK_INTERVAL;
     }
@@ -177,7 +185,7 @@ impl AsFd for Rules {
 /// reset. It sends an empty datagram with the connection's addresses and ports, and the verdict as
 /// its `mark`. That avoids a transaction, which would [disturb other
 /// programs](crate::netlink::renewal). It fails if the client's port is privileged or in use here.
-fn send_verdict(key: Key, mark: u32) -> io::Result<()> {
+fn send_lost_verdict_datagram(key: Key, mark: u32) -> io::Result<()> {
     let socket = Socket::new(
         Domain::for_address(key.client),
         Type::DGRAM.nonblocking(),

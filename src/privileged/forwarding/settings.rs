@@ -10,15 +10,15 @@ use super::protocol::Missing;
 
 /// The sysctl that keeps this host from forwarding the services with `forward = "kernel"`, if there
 /// is one. `node` is this host's node name.
-pub fn missing_for(config: &Config, node: &str) -> Option<Missing> {
+pub fn missing_sysctl_for_config(config: &Config, node: &str) -> Option<Missing> {
     let listen = config
         .forwarded_services()
         .flat_map(|service| &service.listen);
-    missing_setting(&config.vip_interfaces(node), listen)
+    missing_forwarding_sysctl(&config.vip_interfaces(node), listen)
 }
 
 /// The first setting that keeps the kernel from forwarding. `interfaces` are those of the VIPs.
-pub(super) fn missing_setting<'a>(
+pub(super) fn missing_forwarding_sysctl<'a>(
     interfaces: &BTreeSet<String>,
     frontends: impl IntoIterator<Item = &'a SocketAddr>,
 ) -> Option<Missing> {

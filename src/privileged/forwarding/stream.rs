@@ -75,19 +75,19 @@ impl Outgoing {
 
     pub(super) fn add_bulk_sync(&mut self, changes: &[ConnectionChange]) {
         self.waiting.extend(changes.iter().cloned());
-        self.bulk_sync_left = self.unconfirmed();
+        self.bulk_sync_left = self.unconfirmed_change_count();
         self.max_waiting = changes.len() + MAX_WAITING;
     }
 
     /// Whether the recipient is so far behind that the sender has to drop the replication stream.
     /// The recipient then starts another.
-    pub(super) fn is_too_long(&self) -> bool {
+    pub(super) fn is_recipient_too_far_behind(&self) -> bool {
         self.waiting.len() > self.max_waiting
     }
 
     /// Handles the recipient's confirmation that it has all messages before `number`. Returns
     /// whether a bulk sync has made progress.
-    pub(super) fn confirm(&mut self, number: u64, now: Instant) -> bool {
+    pub(super) fn handle_confirmation(&mut self, number: u64, now: Instant) -> bool {
         let before = self.bulk_sync_left;
         let unconfirmed = self.sent.split_off(&number);
         // Go from the newest message to the oldest, so that `delay` ends up as the longest wait.
@@ -104,16 +104,18 @@ impl Outgoing {
 
     /// Whether the recipient has all connections but the very latest ones.
     pub(super) fn is_up_to_date(&self, now: Instant) -> bool {
-        self.bulk_sync_left == 0 && self.waiting.is_empty() && self.oldest_age(now) < MAX_DELAY
+        self.bulk_sync_left == 0
+            && self.waiting.is_empty()
+            && self.oldest_unconfirmed_age(now) < MAX_DELAY
     }
 
     /// The replication delay: the last round-trip time, or the age of the oldest unconfirmed
     /// message if that is longer.
-    pub(super) fn delay(&self, now: Instant) -> Duration {
-        self.delay.max(self.oldest_age(now))
+    pub(super) fn replication_delay(&self, now: Instant) -> Duration {
+        self.delay.max(self.oldest_unconfirmed_age(now))
     }
 
-    fn oldest_age(&self, now: Instant) -> Duration {
+    fn oldest_unconfirmed_age(&self, now: Instant) -> Duration {
         self.sent
             .values()
             .next()
@@ -121,7 +123,7 @@ impl Outgoing {
     }
 
     /// How many changes the recipient has not confirmed.
-    pub(super) fn unconfirmed(&self) -> usize {
+    pub(super) fn unconfirmed_change_count(&self) -> usize {
         self.waiting.len()
             + self
                 .sent
@@ -132,7 +134,7 @@ impl Outgoing {
 
     /// The messages to send now: a retransmission if one is due, and new messages as far as the
     /// window allows.
-    pub(super) fn due(&mut self, now: Instant) -> Vec<Message> {
+    pub(super) fn take_due_messages(&mut self, now: Instant) -> Vec<Message> {
         let mut due = Vec::new();
         // Retransmit only the oldest unconfirmed message. The later ones have probably arrived, and
         // the recipient keeps them.
@@ -196,14 +198,14 @@ impl Incoming {
 
     /// Handles the sender's `Unknown`: if that is about the current stream, starts one with a new
     /// id.
-    pub(super) fn restart(&mut self, unknown: u64) {
+    pub(super) fn restart_if_unknown_to_sender(&mut self, unknown: u64) {
         if unknown == self.stream {
             *self = Self::new(unknown.wrapping_add(1));
         }
     }
 
     /// Makes the next confirmation due at once.
-    pub(super) fn confirm_now(&mut self) {
+    pub(super) fn make_confirmation_due(&mut self) {
         self.sent_at = None;
     }
 
@@ -231,7 +233,7 @@ impl Incoming {
     }
 
     /// The message that confirms what has arrived, if it is time for one.
-    pub(super) fn due(&mut self, now: Instant) -> Option<Message> {
+    pub(super) fn take_due_confirmation(&mut self, now: Instant) -> Option<Message> {
         let is_due = self.has_received
             || self
                 .sent_at
@@ -275,10 +277,10 @@ mod tests {
         let mut outgoing = Outgoing::new(1, Vec::new());
         let now = Instant::now();
         (0..2000).for_each(|port| outgoing.add(change(port)));
-        outgoing.due(now);
+        outgoing.take_due_messages(now);
         assert!(!outgoing.is_up_to_date(now));
-        outgoing.confirm(WINDOW, now);
-        outgoing.due(now);
+        outgoing.handle_confirmation(WINDOW, now);
+        outgoing.take_due_messages(now);
         assert!(outgoing.is_up_to_date(now));
     }
 
@@ -295,11 +297,11 @@ mod tests {
             outgoing.add(change.clone());
         }
         for _ in 0..100_000 {
-            if outgoing.unconfirmed() == 0 {
+            if outgoing.unconfirmed_change_count() == 0 {
                 break;
             }
             now += Duration::from_millis(1);
-            let mut messages = outgoing.due(now);
+            let mut messages = outgoing.take_due_messages(now);
             // Reorder the datagrams: the last one overtakes the others.
             let count = messages.len();
             messages.rotate_right(count.min(1));
@@ -314,10 +316,10 @@ mod tests {
                     received.extend(incoming.receive(stream, number, changes));
                 }
             }
-            if let Some(Message::Next { number, .. }) = incoming.due(now)
+            if let Some(Message::Next { number, .. }) = incoming.take_due_confirmation(now)
                 && arrives()
             {
-                outgoing.confirm(number, now);
+                outgoing.handle_confirmation(number, now);
             }
         }
         received
@@ -342,22 +344,28 @@ mod tests {
     fn messages_of_a_sender_that_has_died_do_not_get_into_the_next_stream() {
         let mut incoming = Incoming::new(7);
         let now = Instant::now();
-        assert_eq!(incoming.due(now), Some(Message::Start { stream: 7 }));
+        assert_eq!(
+            incoming.take_due_confirmation(now),
+            Some(Message::Start { stream: 7 })
+        );
         // The first message is lost, and the sender dies.
         assert_eq!(incoming.receive(7, 1, vec![change(1)]), []);
         assert_eq!(
-            incoming.due(now),
+            incoming.take_due_confirmation(now),
             Some(Message::Next {
                 stream: 7,
                 number: 0
             })
         );
-        incoming.restart(7);
-        assert_eq!(incoming.due(now), Some(Message::Start { stream: 8 }));
+        incoming.restart_if_unknown_to_sender(7);
+        assert_eq!(
+            incoming.take_due_confirmation(now),
+            Some(Message::Start { stream: 8 })
+        );
         assert_eq!(incoming.receive(7, 0, vec![change(1)]), []);
         assert_eq!(incoming.receive(8, 0, vec![change(2)]), [change(2)]);
         assert_eq!(
-            incoming.due(now),
+            incoming.take_due_confirmation(now),
             Some(Message::Next {
                 stream: 8,
                 number: 1

@@ -48,11 +48,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    Batch, Family, INPUT, Key, OUTPUT, POSTROUTING, PREROUTING, TYPE_PORT, TableName, element, pair,
+    Batch, Family, INPUT, Key, OUTPUT, POSTROUTING, PREROUTING, TYPE_PORT, TableName, element,
+    map_element,
 };
 use crate::netlink::renewal::FIRST;
 use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Meta, Rule, interface_name};
-use crate::netlink::{Attributes, Version, address_and_port, octets, read_address_and_port};
+use crate::netlink::{Attributes, Version, encode_address_and_port, octets, read_address_and_port};
 use chinthe_wire::path_check;
 
 use super::conntrack::{BACKEND_ENDED, CLIENT_ENDED, ENDED, IPS_ASSURED};
@@ -124,8 +125,8 @@ const MAX_HOPS: u8 = 7;
 
 /// Builds the batch that replaces the forwarder's NAT rules in the nftables table `table`. Existing
 /// connections are not affected. `nft list table inet NAME` shows the rules.
-pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
-    let mut batch = Batch::rewrite(
+pub(super) fn build_nat_table(table: &TableName, frontends: &[Frontend]) -> Batch {
+    let mut batch = Batch::rewrite_of_rules(
         FAMILY,
         table,
         "forward = kernel: NAT from the VIPs to the backends",
@@ -199,7 +200,7 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
         if add_sets(&mut batch, version, frontends) {
             add_service_rules(&mut batch, version);
         }
-        let icmp = version.packet().protocol_is(version.icmp);
+        let icmp = version.match_inet_packet().protocol_is(version.icmp);
         batch.add_rule(
             "own_icmp",
             &icmp
@@ -207,9 +208,9 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
                 .drop(),
         );
     }
-    add_verdict_rules(&mut batch, table);
+    add_lost_verdict_rules(&mut batch, table);
     for frontend in frontends {
-        add_frontend(&mut batch, frontend);
+        add_frontend_dnat_rules(&mut batch, frontend);
     }
     batch
 }
@@ -217,22 +218,26 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
 /// The packet mark of the datagram with which the forwarder takes a connection out of the nftables
 /// set `unknown`, which has connections without a conntrack entry. With `is_lost` the datagram also
 /// puts it into the set `lost`, so that its next packet gets a reset.
-pub(super) fn verdict_mark(table: &TableName, is_lost: bool) -> u32 {
-    u32::from_be_bytes(table.id(FAMILY)) ^ u32::from(is_lost)
+pub(super) fn lost_verdict_packet_mark(table: &TableName, is_lost: bool) -> u32 {
+    u32::from_be_bytes(table.hash_id(FAMILY)) ^ u32::from(is_lost)
 }
 
 /// Adds the rules that update the nftables sets `unknown` and `lost` when the forwarder sends a
 /// datagram with a [`lost_verdict_packet_mark`]. Other users can't forge one, because setting a
 /// mark needs privileges.
-fn add_verdict_rules(batch: &mut Batch, table: &TableName) {
-    let marked =
-        |rule: Rule, is_lost| rule.meta_is(Meta::Mark, &verdict_mark(table, is_lost).to_ne_bytes());
+fn add_lost_verdict_rules(batch: &mut Batch, table: &TableName) {
+    let marked = |rule: Rule, is_lost| {
+        rule.meta_is(
+            Meta::Mark,
+            &lost_verdict_packet_mark(table, is_lost).to_ne_bytes(),
+        )
+    };
     batch.add_chain(
         "verdict",
         "chinthe has looked for an unknown connection on all nodes",
     );
     for version in Version::ALL {
-        let datagram = version.packet().only_udp();
+        let datagram = version.match_inet_packet().only_udp();
         for (rule, set, lifetime) in [
             (
                 marked(datagram.clone(), true),
@@ -244,7 +249,7 @@ fn add_verdict_rules(batch: &mut Batch, table: &TableName) {
         ] {
             let update = version
                 .load_connection(rule)
-                .renew_in(&version.named(set), lifetime);
+                .add_or_renew_in_set(&version.name_with_version_suffix(set), lifetime);
             batch.add_rule("verdict", &update);
         }
     }
@@ -259,7 +264,7 @@ fn add_verdict_rules(batch: &mut Batch, table: &TableName) {
 /// Adds the rules that forward path checks of this node's own addresses, so that other nodes can
 /// test its forward chains before it holds a VIP. They apply only on the VIPs' `interfaces`. A
 /// stranger can imitate a check, so no handshake can complete.
-pub(super) fn add_node_checks(
+pub(super) fn add_node_path_check_rules(
     batch: &mut Batch,
     frontends: &[Frontend],
     interfaces: &BTreeSet<String>,
@@ -275,7 +280,7 @@ pub(super) fn add_node_checks(
     };
     let is_check = |version: Version, rule| {
         let ports = path_check::PORTS;
-        let near = version.ttl(rule).within(
+        let near = version.load_ttl(rule).within(
             &[path_check::HOP_LIMIT - MAX_HOPS],
             &[path_check::HOP_LIMIT],
         );
@@ -286,14 +291,15 @@ pub(super) fn add_node_checks(
     for frontend in frontends {
         let address = frontend.address;
         let version = Version::of(address.ip());
-        let turns = turns(frontend.usable_backends().take(CHECKED_BACKENDS));
+        let turns = round_robin_map_elements(frontend.usable_backends().take(CHECKED_BACKENDS));
         if !turns.is_empty() && ports.insert((address.is_ipv4(), address.port())) {
-            let backends = batch.add_anonymous_map(Key::Number, version.with_port(), &turns);
+            let backends =
+                batch.add_anonymous_map(Key::Number, version.address_and_port_key_type(), &turns);
             let to_port = tcp_packet(version)
                 .destination_port_is(address.port())
-                .mark(NODE_CHECK);
+                .set_ct_mark_bits(NODE_CHECK);
             let backend = to_port
-                .load_next(turns.len() as u32)
+                .load_round_robin_counter(turns.len() as u32)
                 .look_up_in(backends, 0);
             batch.add_rule("node_check", &backend.dnat(version));
         }
@@ -301,12 +307,12 @@ pub(super) fn add_node_checks(
     for version in Version::ALL {
         for name in interfaces {
             let syn = version
-                .packet()
+                .match_inet_packet()
                 .only_first_syn()
                 .meta_is(Meta::InputInterface, &interface_name(name));
             let to_node = version
-                .destination(is_check(version, syn))
-                .not_in_set(&version.named("vips"));
+                .load_destination(is_check(version, syn))
+                .not_in_set(&version.name_with_version_suffix("vips"));
             batch.add_rule(
                 "to_backend",
                 &to_node.only_to_this_host().jump("node_check"),
@@ -325,15 +331,15 @@ pub(super) fn add_node_checks(
         "track",
         &later
             .drop()
-            .because("a path check ends before the handshake does"),
+            .with_comment("a path check ends before the handshake does"),
     );
 }
 
 /// The elements of an nftables map from each value of a round-robin counter to its backend.
-fn turns(backends: impl Iterator<Item = SocketAddr>) -> Vec<Attributes> {
+fn round_robin_map_elements(backends: impl Iterator<Item = SocketAddr>) -> Vec<Attributes> {
     (0u32..)
         .zip(backends)
-        .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &address_and_port(backend)))
+        .map(|(turn, backend)| map_element(&turn.to_ne_bytes(), &encode_address_and_port(backend)))
         .collect()
 }
 
@@ -352,7 +358,10 @@ pub(super) fn optional_rules(table: &TableName) -> [Batch; 2] {
                 TCP_DATA_OFFSET,
                 &[length << 2, ACK],
             );
-            let mut rule = with_dnat(version, version.payload_length_is(ack, length.into()));
+            let mut rule = only_with_dnat_from_frontend(
+                version,
+                version.payload_length_is(ack, length.into()),
+            );
             // Overwrite the sequence number, the acknowledgement number and the options with zeros,
             // so that the packet reveals nothing about the backend's older connection.
             for offset in (4..12).chain(20..length.into()).step_by(4) {
@@ -367,10 +376,10 @@ pub(super) fn optional_rules(table: &TableName) -> [Batch; 2] {
         }
         let lost = version
             .load_connection(tcp_packet(version))
-            .in_set(&version.named("lost"));
+            .in_set(&version.name_with_version_suffix("lost"));
         resets.add_rule(
             "unmatched",
-            &lost.reject().because("no node has this connection"),
+            &lost.reject().with_comment("no node has this connection"),
         );
     }
     [port_in_use, resets]
@@ -385,78 +394,92 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool
         .copied()
         .collect();
     for (name, addresses) in [("frontends", &listening), ("backends", &backends)] {
-        let addresses = addresses.iter().filter(|address| version.has(address.ip()));
-        let elements = addresses.map(|address| element(&address_and_port(*address)));
-        batch.add_fixed_set(&version.named(name), version.with_port(), elements);
+        let addresses = addresses
+            .iter()
+            .filter(|address| version.is_version_of(address.ip()));
+        let elements = addresses.map(|address| element(&encode_address_and_port(*address)));
+        batch.add_fixed_set(
+            &version.name_with_version_suffix(name),
+            version.address_and_port_key_type(),
+            elements,
+        );
     }
     let vips: BTreeSet<_> = listening
         .iter()
         .map(SocketAddr::ip)
-        .filter(|vip| version.has(*vip))
+        .filter(|vip| version.is_version_of(*vip))
         .collect();
     batch.add_fixed_set(
-        &version.named("vips"),
+        &version.name_with_version_suffix("vips"),
         version.address,
-        version.elements(vips.iter().copied()),
+        version.address_set_elements(vips.iter().copied()),
     );
     batch.add_dynamic_set(
-        &version.named("unknown"),
-        version.connection(),
+        &version.name_with_version_suffix("unknown"),
+        version.connection_key_type(),
         Some(MAX_UNKNOWN),
     );
-    batch.add_dynamic_set(&version.named("lost"), version.connection(), Some(MAX_LOST));
+    batch.add_dynamic_set(
+        &version.name_with_version_suffix("lost"),
+        version.connection_key_type(),
+        Some(MAX_LOST),
+    );
     !vips.is_empty()
 }
 
 /// Adds the DNAT rules that send a frontend's new connections to its backends in turn. Without a
 /// backend there is no DNAT, so the kernel refuses the clients.
-fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
+fn add_frontend_dnat_rules(batch: &mut Batch, frontend: &Frontend) {
     let address = frontend.address;
     let version = Version::of(address.ip());
-    let to = version.packet().only_syn().bytes_are(
+    let to = version.match_inet_packet().only_syn().bytes_are(
         Header::Network,
         version.destination_offset,
         &octets(address.ip()),
     );
     // A node without the VIP may be a router on the way to its holder, for example for its containers.
     let to = to.destination_port_is(address.port()).only_to_this_host();
-    let turns = turns(frontend.usable_backends());
-    let path_check = version.ttl(to.clone()).within(
+    let turns = round_robin_map_elements(frontend.usable_backends());
+    let path_check = version.load_ttl(to.clone()).within(
         &[path_check::HOP_LIMIT - MAX_HOPS],
         &[path_check::HOP_LIMIT],
     );
     let rules = [
         (
             "to_backend",
-            path_check
-                .because("path checks have a counter of their own, to keep the clients' order"),
+            path_check.with_comment(
+                "path checks have a counter of their own, to keep the clients' order",
+            ),
         ),
         (
             "to_backend",
             to.clone()
-                .because("ct event: only ASSURED and DESTROY; numgen mod 1 is a constant"),
+                .with_comment("ct event: only ASSURED and DESTROY; numgen mod 1 is a constant"),
         ),
         ("to_backend_from_here", to),
     ];
     for (chain, rule) in rules {
         if !turns.is_empty() {
-            let backends = batch.add_anonymous_map(Key::Number, version.with_port(), &turns);
+            let backends =
+                batch.add_anonymous_map(Key::Number, version.address_and_port_key_type(), &turns);
             let rule = rule.limit_events(IPCT_ASSURED | IPCT_DESTROY);
-            let backend = rule.load_next(turns.len() as u32).look_up_in(backends, 0);
+            let backend = rule
+                .load_round_robin_counter(turns.len() as u32)
+                .look_up_in(backends, 0);
             batch.add_rule(chain, &backend.dnat(version));
         } else if frontend.has_unchecked {
             batch.add_rule(
                 chain,
                 &rule
                     .drop()
-                    .because("the client repeats its SYN until a backend is checked"),
+                    .with_comment("the client repeats its SYN until a backend is checked"),
             );
         }
     }
 }
 
 fn tcp_packet(version: Version) -> Rule {
-    version.packet().only_tcp()
+    version.match_inet_packet().only_tcp()
 }
 
 /// Adds the rules that detect unknown and ending connections. They are the same for both IP
@@ -479,7 +502,7 @@ fn add_tracking_rules(batch: &mut Batch) {
     batch.add_rules(
         "track",
         &[
-            unknown(Rule::new()).jump("unmatched"),
+            only_new_or_invalid(Rule::new()).jump("unmatched"),
             misplaced.jump("unmatched"),
             too_early.jump("too_early"),
             reopened.jump("reopened"),
@@ -503,24 +526,24 @@ fn add_tracking_rules(batch: &mut Batch) {
         early_reset
             .clone()
             .load(Header::Transport, 0, 2, 0)
-            .renew_in(RESET_PORTS, RESET_PORT_LIFETIME)
-            .because("the backend still uses this source port"),
+            .add_or_renew_in_set(RESET_PORTS, RESET_PORT_LIFETIME)
+            .with_comment("the backend still uses this source port"),
         early_reset
             .load_tcp_flags()
             .has_none(&[ACK])
             .drop()
-            .because("it would end the other connection with this source port"),
+            .with_comment("it would end the other connection with this source port"),
         from(&FROM_CLIENT, with(RST))
             .limit_events(IPCT_ASSURED | IPCT_DESTROY | IPCT_PROTOINFO)
-            .because(
+            .with_comment(
                 "ct event: also PROTOINFO, which shows whether conntrack has accepted this reset",
             ),
-        from(&FROM_BACKEND, with(RST)).mark(ENDED),
-        from(&FROM_CLIENT, Rule::new()).mark(CLIENT_ENDED),
-        from(&FROM_BACKEND, Rule::new()).mark(BACKEND_ENDED),
+        from(&FROM_BACKEND, with(RST)).set_ct_mark_bits(ENDED),
+        from(&FROM_CLIENT, Rule::new()).set_ct_mark_bits(CLIENT_ENDED),
+        from(&FROM_BACKEND, Rule::new()).set_ct_mark_bits(BACKEND_ENDED),
         both_ended
             .limit_events(IPCT_MARK)
-            .because("ct event: only MARK; numgen mod 1 is a constant"),
+            .with_comment("ct event: only MARK; numgen mod 1 is a constant"),
     ];
     batch.add_rules("own_ending", &rules);
 }
@@ -528,23 +551,25 @@ fn add_tracking_rules(batch: &mut Batch) {
 /// Adds the rules that are the same for all services of one IP version.
 fn add_service_rules(batch: &mut Batch, version: Version) {
     let [frontends, backends, vips] =
-        ["frontends", "backends", "vips"].map(|set| version.named(set));
+        ["frontends", "backends", "vips"].map(|set| version.name_with_version_suffix(set));
     let packet = || tcp_packet(version);
     // Append the set lookup after the rule's other comparisons, which are cheaper.
-    let to = |set: &str, rule| version.destination_and_port(rule, 0).in_set(set);
+    let to = |set: &str, rule| version.load_destination_and_port(rule, 0).in_set(set);
     let from_vip = |rule: Rule, is_random| {
         // Apply SNAT only after the forwarder's own DNAT, not to a connection that another program
         // has sent to the backend. With these two conditions in the other order, nft(8) could not
         // read its own listing.
-        let to_backend = with_dnat(version, to(&backends, rule));
+        let to_backend = only_with_dnat_from_frontend(version, to(&backends, rule));
         to_backend
             .load_ct(version.original_destination, 0)
             .snat(version, is_random)
     };
     // Match a backend's packets to a VIP that fit no conntrack entry. The proxy and the health
     // checks use the same backends, but their replies go to the node's own address.
-    let stray = version.source_and_port(unknown(packet()), 0);
-    let stray = version.destination(stray.in_set(&backends)).in_set(&vips);
+    let stray = version.load_source_and_port(only_new_or_invalid(packet()), 0);
+    let stray = version
+        .load_destination(stray.in_set(&backends))
+        .in_set(&vips);
     let stray = stray
         .load(Header::Transport, 2, 2, 0)
         .at_least(&FIRST_SOURCE_PORT.to_be_bytes());
@@ -557,67 +582,73 @@ fn add_service_rules(batch: &mut Batch, version: Version) {
         .has_any(&[RST])
         .load_tcp_flags()
         .has_none(&[ACK]);
-    let own_reset = version.source(to(&backends, bare_reset)).in_set(&vips);
+    let own_reset = version.load_source(to(&backends, bare_reset)).in_set(&vips);
     let ending = [
         own_reset
             .drop()
-            .because("a path check has got the port of a connection whose entry is missing"),
-        with_dnat(version, packet()).jump("own_ending"),
+            .with_comment("a path check has got the port of a connection whose entry is missing"),
+        only_with_dnat_from_frontend(version, packet()).jump("own_ending"),
     ];
     batch.add_rules("ending", &ending);
     // After a backend's reset, conntrack uses the same entry for the client's next connection from
     // that port. With the old mark, events and dumps would leave the new connection out.
-    let reopened = with_dnat(version, packet())
-        .unmark(ENDED)
+    let reopened = only_with_dnat_from_frontend(version, packet())
+        .clear_ct_mark_bits(ENDED)
         .limit_events(IPCT_DESTROY | IPCT_PROTOINFO)
-        .because("ct event: DESTROY and PROTOINFO, because the entry is ASSURED already");
+        .with_comment("ct event: DESTROY and PROTOINFO, because the entry is ASSURED already");
     batch.add_rule("reopened", &reopened);
     // Drop all other packets of a backend before the handshake is complete. That includes the reset
     // of a backend that refuses the connection, so the client repeats its SYN and gets another
     // backend.
-    batch.add_rule("too_early", &with_dnat(version, packet()).drop());
+    batch.add_rule(
+        "too_early",
+        &only_with_dnat_from_frontend(version, packet()).drop(),
+    );
     let unknown = [
-        unknown(continues.clone())
+        only_new_or_invalid(continues.clone())
             .drop()
-            .because("the replica is late, or conntrack has refused the packet"),
+            .with_comment("the replica is late, or conntrack has refused the packet"),
         stray
             .clone()
             .drop()
-            .because("the replica is late; the backend sends the packet again"),
+            .with_comment("the replica is late; the backend sends the packet again"),
     ];
     batch.add_rules("unknown", &unknown);
     let unmatched = [
         version
-            .load_connection(continues.mark_as_unknown())
-            .renew_in(&version.named("unknown"), LONGEST_RETRANSMISSION)
-            .because("the mark is for the ring: the former holder may have it"),
+            .load_connection(continues.mark_as_unknown_connection())
+            .add_or_renew_in_set(
+                &version.name_with_version_suffix("unknown"),
+                LONGEST_RETRANSMISSION,
+            )
+            .with_comment("the mark is for the ring: the former holder may have it"),
         stray
-            .mark_as_unknown()
-            .because("for the ring: the former holder may have it"),
+            .mark_as_unknown_connection()
+            .with_comment("for the ring: the former holder may have it"),
     ];
     batch.add_rules("unmatched", &unmatched);
     let random_port =
-        from_vip(was_reset, true).because("the repeated SYN needs another source port");
+        from_vip(was_reset, true).with_comment("the repeated SYN needs another source port");
     batch.add_rules("from_vip", &[random_port, from_vip(packet(), false)]);
 }
 
 /// Continues `rule` for a packet of a connection to a frontend that has passed DNAT.
-fn with_dnat(version: Version, rule: Rule) -> Rule {
+fn only_with_dnat_from_frontend(version: Version, rule: Rule) -> Rule {
     let original = rule.load_ct(version.original_destination, 0);
-    let original = original.load_ct(Ct::DestinationPort, version.next_register());
-    let to_frontend = original.in_set(&version.named("frontends"));
+    let original = original.load_ct(Ct::DestinationPort, version.register_after_address());
+    let to_frontend = original.in_set(&version.name_with_version_suffix("frontends"));
     to_frontend.ct_has(Ct::Status, IPS_DST_NAT)
 }
 
 /// Continues `rule` for a packet that belongs to no established conntrack entry: its state is new
 /// or invalid.
-fn unknown(rule: Rule) -> Rule {
+fn only_new_or_invalid(rule: Rule) -> Rule {
     rule.ct_has(Ct::State, NEW | INVALID)
 }
 
 /// The connection of an element of `unknown4` or `unknown6`: the client's address and port, and
 /// then those of the frontend.
-pub(super) fn read_key(element: &[u8]) -> Option<super::Key> {
+pub(super) fn parse_connection_key(element: &[u8]) -> Option<super::Key> {
     let (client, frontend) = element.split_at(element.len() / 2);
     Some(super::Key {
         client: read_address_and_port(client)?,

@@ -66,7 +66,7 @@ use rustix::thread::CapabilitySet;
 
 use crate::clock;
 use crate::launcher::channel::{Channel, Received};
-use crate::launcher::{Launcher, Role, run_as};
+use crate::launcher::{Launcher, Role, run_confined_helper_process};
 use chinthe_core::guard::Report;
 
 pub use crate::netlink::SpareOwner;
@@ -82,7 +82,7 @@ pub fn main() -> ExitCode {
     let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
     let _ = clock::lock_memory();
     let capabilities = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW;
-    run_as(Role::Guard, capabilities, |socket, scope, _, unconfined| {
+    run_confined_helper_process(Role::Guard, capabilities, |socket, scope, _, unconfined| {
         process::main(socket, scope, unconfined)
     })
 }
@@ -127,7 +127,7 @@ impl Guard {
         owner: Option<&SpareOwner>,
     ) -> Result<Self, GuardError> {
         let (channel, socket) = Channel::pair()?;
-        launcher.start(Role::Guard, socket.as_fd())?;
+        launcher.start_helper_process(Role::Guard, socket.as_fd())?;
         let guard = Self {
             launcher,
             channel,
@@ -153,25 +153,25 @@ impl Guard {
 
     /// Sends the orders that [`queue_order`](Self::queue_order) has queued.
     pub fn send_orders(&self) -> Result<(), GuardError> {
-        self.channel.flush().map_err(lost)
+        self.channel.flush().map_err(to_guard_error)
     }
 
     /// Kills a guard that does not work. Its addresses stay for the next guard, or until the kernel
     /// removes them.
     pub fn kill(self) {
         // The kill fails only if the launcher is dead, and then this process dies too.
-        let _ = self.launcher.kill(Role::Guard);
+        let _ = self.launcher.kill_processes_with_role(Role::Guard);
         // Keep the channel open until the guard is dead, because a live guard removes its addresses
         // when the channel closes. It can be stuck in the kernel for a while, so another thread
         // waits for that.
         let _ = std::thread::Builder::new()
             .name("reaper".into())
-            .spawn(move || self.channel.wait_for_end(None));
+            .spawn(move || self.channel.wait_until_peer_closes(None));
     }
 
     /// Closes the channel, and waits until the guard has released all VIPs and has ended.
     pub fn stop(self) {
-        self.channel.finish();
+        self.channel.shut_down_and_wait_for_peer();
     }
 
     /// Waits until the guard has removed the addresses that an earlier process left behind.
@@ -182,7 +182,7 @@ impl Guard {
             let (reports, _) = self
                 .channel
                 .receive_until::<Report>(deadline)
-                .map_err(lost)?;
+                .map_err(to_guard_error)?;
             self.early.extend(reports);
             let is_reply =
                 |report: &mut Report| matches!(report, Report::Started | Report::Refused { .. });
@@ -197,12 +197,12 @@ impl Guard {
     }
 
     /// Adds an order to those that [`send_orders`](Self::send_orders) sends.
-    pub fn add(&self, order: &Order) -> Result<(), GuardError> {
-        self.channel.add(order).map_err(lost)
+    pub fn queue_order(&self, order: &Order) -> Result<(), GuardError> {
+        self.channel.queue_message(order).map_err(to_guard_error)
     }
 }
 
-fn lost(error: io::Error) -> GuardError {
+fn to_guard_error(error: io::Error) -> GuardError {
     match error.kind() {
         io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => GuardError::Ended,
         _ => error.into(),

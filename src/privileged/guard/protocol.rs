@@ -51,7 +51,7 @@ impl GuardConfig {
     /// Fails unless the launcher's configuration names everything that the guard would add to the
     /// kernel. Later orders refer only to these VIPs. Former routes and addresses need no check,
     /// because the guard removes only those that a guard has added.
-    pub(super) fn check(&self, scope: &Scope) -> Result<(), String> {
+    pub(super) fn check_against_scope(&self, scope: &Scope) -> Result<(), String> {
         if self.timing.interval > SLOWEST.interval
             || self.timing.hang_timeout > SLOWEST.hang_timeout
         {
@@ -60,22 +60,22 @@ impl GuardConfig {
         for vip in &self.vips {
             let tunnel = vip.is_routed.then_some(TUNNEL);
             for interface in tunnel.into_iter().chain([vip.interface.as_str()]) {
-                scope.check([Named::Interface(interface.into())])?;
-                scope.check(
+                scope.require_all_allowed([Named::Interface(interface.into())])?;
+                scope.require_all_allowed(
                     vip.addresses
                         .iter()
                         .map(|address| Named::VipOnInterface(*address, interface.into())),
                 )?;
             }
-            scope.check(
+            scope.require_all_allowed(
                 vip.subnets
                     .iter()
                     .map(|(address, prefix)| Named::Subnet(*address, *prefix)),
             )?;
         }
-        scope.check(self.routes.iter().map(|(_, route)| Named::Route(*route)))?;
-        scope.check(self.shared_ports.iter().copied().map(Named::SharedPort))?;
-        scope.check(self.spread_ports.iter().copied().map(Named::SpreadPorts))
+        scope.require_all_allowed(self.routes.iter().map(|(_, route)| Named::Route(*route)))?;
+        scope.require_all_allowed(self.shared_ports.iter().copied().map(Named::SharedPort))?;
+        scope.require_all_allowed(self.spread_ports.iter().copied().map(Named::SpreadPorts))
     }
 }
 

@@ -75,7 +75,7 @@ impl Channel {
     /// Adds a message to the next packet. [`flush`](Self::flush) sends it.
     ///
     /// The result is an error if the other process has left too many messages unread.
-    pub(crate) fn add(&self, message: &impl Serialize) -> io::Result<()> {
+    pub(crate) fn queue_message(&self, message: &impl Serialize) -> io::Result<()> {
         let bytes = encode(message)?;
         let mut waiting = self.waiting.borrow_mut();
         let is_full = waiting.len() >= MAX_WAITING;
@@ -117,15 +117,15 @@ impl Channel {
 
     /// Shuts down the sending direction, and waits until the other process has closed its end or
     /// hangs.
-    pub(crate) fn finish(self) {
+    pub(crate) fn shut_down_and_wait_for_peer(self) {
         // The shutdown fails only if the other process is dead already.
         let _ = shutdown(&self.socket, Shutdown::Write);
-        self.wait_for_end(Some(&END_TIMEOUT));
+        self.wait_until_peer_closes(Some(&END_TIMEOUT));
     }
 
     /// Waits until the other process has closed its end, or was silent for `timeout`. Discards its
     /// messages.
-    pub(crate) fn wait_for_end(mut self, timeout: Option<&Timespec>) {
+    pub(crate) fn wait_until_peer_closes(mut self, timeout: Option<&Timespec>) {
         loop {
             if poll(&mut [PollFd::new(&self.socket, PollFlags::IN)], timeout) == Ok(0) {
                 return;
@@ -152,7 +152,7 @@ impl Channel {
             let left = deadline
                 .checked_duration_since(Instant::now())
                 .ok_or(io::ErrorKind::TimedOut)?;
-            poll_for(&mut [PollFd::new(&self.socket, PollFlags::IN)], left)?;
+            poll_with_timeout(&mut [PollFd::new(&self.socket, PollFlags::IN)], left)?;
         }
     }
 
@@ -229,7 +229,7 @@ pub(crate) fn decode<T: DeserializeOwned>(mut bytes: &[u8]) -> io::Result<Vec<T>
 }
 
 /// Waits until a socket is ready, a signal arrives, or the time is over.
-pub fn poll_for(sockets: &mut [PollFd<'_>], time: Duration) -> io::Result<()> {
+pub fn poll_with_timeout(sockets: &mut [PollFd<'_>], time: Duration) -> io::Result<()> {
     match poll(sockets, Timespec::try_from(time).ok().as_ref()) {
         Ok(_) | Err(Errno::INTR) => Ok(()),
         Err(error) => Err(error.into()),
@@ -239,7 +239,7 @@ pub fn poll_for(sockets: &mut [PollFd<'_>], time: Duration) -> io::Result<()> {
 /// Registers a socket with the tokio runtime of this thread, so that a task can wait until it is
 /// readable.
 #[allow(unsafe_code)]
-pub(crate) fn async_socket<T: AsRawFd + 'static>(socket: T) -> io::Result<AsyncFd<T>> {
+pub(crate) fn register_with_tokio<T: AsRawFd + 'static>(socket: T) -> io::Result<AsyncFd<T>> {
     // SAFETY: each type that this module's users pass owns one descriptor, always returns that one,
     // and closes it only when it is dropped.
     unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }.map_err(io::Error::from)
@@ -271,7 +271,7 @@ mod tests {
         let mut guard = Channel::new(guard);
         assert!(matches!(guard.receive::<u32>(), Ok(Received::Nothing)));
         for message in [1_u32, 2] {
-            daemon.add(&message).expect("there is room");
+            daemon.queue_message(&message).expect("there is room");
         }
         assert!(matches!(guard.receive::<u32>(), Ok(Received::Nothing)));
         daemon.send(&3_u32, None).expect("the message is sent");
@@ -292,7 +292,7 @@ mod tests {
         let mut count = 0;
         // Each packet has one message, so that the socket is full soon.
         while daemon.waiting.borrow().len() < 2 {
-            daemon.add(&count).expect("there is room");
+            daemon.queue_message(&count).expect("there is room");
             daemon.flush().expect("the guard is alive");
             daemon.waiting.borrow_mut().push_back(Vec::new());
             daemon

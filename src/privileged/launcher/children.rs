@@ -39,7 +39,7 @@ impl Child {
     }
 
     /// Reaps the child process and returns its exit status if it has ended. Doesn't block.
-    pub(super) fn collect(self) -> io::Result<Option<WaitStatus>> {
+    pub(super) fn try_reap(self) -> io::Result<Option<WaitStatus>> {
         Ok(waitpid(Some(self.id()?), WaitOptions::NOHANG)?.map(|(_, status)| status))
     }
 }
@@ -63,33 +63,33 @@ impl Helpers {
         self.0.iter().filter(|(has, _)| *has == role).count()
     }
 
-    pub(super) fn kill(&self, role: Role) {
+    pub(super) fn kill_all_with_role(&self, role: Role) {
         self.0
             .iter()
             .filter(|(has, _)| *has == role)
             .for_each(|(_, child)| child.signal(Signal::KILL));
     }
 
-    pub(super) fn remove_ended(&mut self) {
+    pub(super) fn reap_ended(&mut self) {
         self.0
-            .retain(|(_, child)| matches!(child.collect(), Ok(None)));
+            .retain(|(_, child)| matches!(child.try_reap(), Ok(None)));
     }
 
     /// Cleans up after the daemon has ended. Kills the starting and the replaced daemons of an
     /// upgrade, which would keep its ports. Then waits up to `GUARD_TIMEOUT` for the guard
     /// processes to remove the VIPs and exit, and kills those that remain. A forwarder process
     /// exits by itself, and the next daemon need not wait for that.
-    pub(super) async fn await_end(&mut self) {
-        self.kill(Role::NewDaemon);
-        self.kill(Role::OldDaemon);
+    pub(super) async fn clean_up_after_daemon_exit(&mut self) {
+        self.kill_all_with_role(Role::NewDaemon);
+        self.kill_all_with_role(Role::OldDaemon);
         let deadline = Instant::now() + GUARD_TIMEOUT;
         let is_awaited = |(role, _): &(Role, Child)| {
             matches!(role, Role::Guard | Role::NewDaemon | Role::OldDaemon)
         };
         while self.0.iter().any(is_awaited) && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
-            self.remove_ended();
+            self.reap_ended();
         }
-        self.kill(Role::Guard);
+        self.kill_all_with_role(Role::Guard);
     }
 }

@@ -67,12 +67,12 @@ impl Files {
             named: Vec::new(),
             interfaces: BTreeMap::new(),
         };
-        let Ok((mut config, _)) = files.load() else {
+        let Ok((mut config, _)) = files.parse_config() else {
             return (files, None);
         };
         files.interfaces = config::interfaces::find_defaults(&config);
         config::interfaces::set_defaults(&mut config, &files.interfaces);
-        files.named = named_files(&mut config)
+        files.named = files_referenced_by_config(&mut config)
             .iter()
             .map(|path| FileCopy::read(path))
             .collect();
@@ -81,7 +81,7 @@ impl Files {
 
     /// Parses the stored copy of the configuration file. Returns the configuration with its
     /// warnings, or its errors.
-    pub fn load(&self) -> Result<(Config, Vec<Lint>), ErrorReport> {
+    pub fn parse_config(&self) -> Result<(Config, Vec<Lint>), ErrorReport> {
         let (mut config, lints) =
             config::load_opened(Path::new(&self.config.path), self.config.open())?;
         config::interfaces::set_defaults(&mut config, &self.interfaces);
@@ -91,7 +91,7 @@ impl Files {
 
     /// Opens the copy of a file that the configuration names. It has the permission bits of the
     /// original.
-    pub fn open(&self, path: &Path) -> io::Result<File> {
+    pub fn open_copy_of(&self, path: &Path) -> io::Result<File> {
         self.named
             .iter()
             .find(|copy| copy.path == path)
@@ -159,7 +159,7 @@ impl FileCopy {
     }
 }
 
-fn named_files(config: &mut Config) -> Vec<PathBuf> {
+fn files_referenced_by_config(config: &mut Config) -> Vec<PathBuf> {
     let of_checks: BTreeSet<PathBuf> = config
         .client_certificates()
         .flat_map(|client| client.files.clone())
@@ -202,7 +202,7 @@ struct Stored {
 impl FileStore {
     /// Reads the configuration file and the files that it names, and stores the copies as a version
     /// that a daemon may apply.
-    pub(super) fn read(&mut self, path: &Path) -> &Files {
+    pub(super) fn read_new_candidate(&mut self, path: &Path) -> &Files {
         let (files, config) = Files::read_and_parse(path);
         self.candidates.retain(|stored| stored.files != files);
         if self.candidates.len() >= MAX_CANDIDATES {
@@ -215,14 +215,14 @@ impl FileStore {
         &self.candidates[self.candidates.len() - 1].files
     }
 
-    pub(super) fn working(&self) -> Option<&Files> {
+    pub(super) fn last_applied_files(&self) -> Option<&Files> {
         self.working.as_ref().map(|stored| &stored.files)
     }
 
     /// Records that the daemon runs with the version of the configuration files that has this
     /// digest, so that the next daemon starts with it after a crash. Returns false if the launcher
     /// has not read such files.
-    pub(super) fn keep(&mut self, digest: FilesDigest, path: &Path) -> bool {
+    pub(super) fn mark_as_applied(&mut self, digest: FilesDigest, path: &Path) -> bool {
         let find = |store: &Self| {
             let is_selected =
                 |stored: &Stored| stored.files.digest() == digest && stored.config().is_some();
@@ -231,18 +231,19 @@ impl FileStore {
         // If no candidate matches, read the files again. Before its upgrade the launcher may not
         // have understood the configuration, and so has not read the files that it names.
         let found = find(self).or_else(|| {
-            self.read(path);
+            self.read_new_candidate(path);
             find(self)
         });
         if let Some(at) = found {
             self.working = self.candidates.drain(..=at).next_back();
         }
-        self.working().is_some_and(|files| files.digest() == digest)
+        self.last_applied_files()
+            .is_some_and(|files| files.digest() == digest)
     }
 
     /// The valid configurations that a daemon may use: those that were read but not applied yet,
     /// the latest first, and then the one with which the daemon runs.
-    pub(super) fn configs(&self) -> impl Iterator<Item = &Config> {
+    pub(super) fn usable_configs(&self) -> impl Iterator<Item = &Config> {
         self.candidates
             .iter()
             .rev()
@@ -254,7 +255,7 @@ impl FileStore {
 impl Stored {
     fn config(&self) -> Option<&Config> {
         self.config
-            .get_or_init(|| self.files.load().ok().map(|(config, _)| config))
+            .get_or_init(|| self.files.parse_config().ok().map(|(config, _)| config))
             .as_ref()
     }
 }
@@ -291,25 +292,25 @@ mod tests {
         };
         let names = |store: &FileStore| {
             store
-                .configs()
+                .usable_configs()
                 .map(|config| config.cluster.name.clone())
                 .collect::<Vec<_>>()
         };
         let mut store = FileStore::default();
         let first = write("first");
-        store.read(&path);
+        store.read_new_candidate(&path);
         let unread = write("unread");
         let invalid = write("'");
-        assert!(store.keep(first, &path));
-        assert!(!store.keep(unread, &path) && !store.keep(invalid, &path));
+        assert!(store.mark_as_applied(first, &path));
+        assert!(!store.mark_as_applied(unread, &path) && !store.mark_as_applied(invalid, &path));
 
         let second = write("second");
-        store.read(&path);
+        store.read_new_candidate(&path);
         fs::remove_file(&path).unwrap();
         // Pass the store through JSON, as an upgrade of the launcher does.
         let mut store: FileStore = from_memory_file(to_memory_file(&store).unwrap()).unwrap();
         assert_eq!(names(&store), ["second", "first"]);
-        assert!(store.keep(second, &path) && !store.keep(first, &path));
+        assert!(store.mark_as_applied(second, &path) && !store.mark_as_applied(first, &path));
         assert_eq!(names(&store), ["second"]);
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn warn(message: impl Display) {
 /// reader of the pipe has stopped, because the process must continue.
 fn write_line(line: &str) {
     let log = io::stderr();
-    let line = with_priorities(line);
+    let line = with_priorities_if_journal(line);
     if poll(
         &mut [PollFd::new(&log, PollFlags::OUT)],
         Some(&Timespec::default()),
@@ -38,11 +38,11 @@ fn write_line(line: &str) {
 
 /// If standard error is systemd's journal, begins each line with its priority (`sd-daemon(3)`).
 /// Other logs get the text unchanged.
-pub fn with_priorities(text: &str) -> String {
+pub fn with_priorities_if_journal(text: &str) -> String {
     let stream =
         rustix::fs::fstat(io::stderr()).map(|file| format!("{}:{}", file.st_dev, file.st_ino));
     if stream.is_ok_and(|stream| env::var("JOURNAL_STREAM") == Ok(stream)) {
-        add_priorities(text)
+        add_syslog_priorities(text)
     } else {
         text.to_owned()
     }
@@ -50,7 +50,7 @@ pub fn with_priorities(text: &str) -> String {
 
 /// Prefixes each line with its syslog priority. A hint or an excerpt gets the priority of the error
 /// or warning above it.
-fn add_priorities(text: &str) -> String {
+fn add_syslog_priorities(text: &str) -> String {
     let mut priority = "<3>";
     let add = |line: &str| {
         if line.starts_with("error") {
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn a_hint_has_the_priority_of_its_error_or_warning() {
-        let text = add_priorities("warning: a\nhint: b\n\nerror: c\nhint: d\n");
+        let text = add_syslog_priorities("warning: a\nhint: b\n\nerror: c\nhint: d\n");
         assert_eq!(text, "<4>warning: a\n<4>hint: b\n<3>error: c\n<3>hint: d\n");
     }
 }

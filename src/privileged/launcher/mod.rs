@@ -74,7 +74,7 @@ pub enum Role {
 
 impl Role {
     /// The subcommand of `chinthe` that starts a process in this role.
-    const fn command(self) -> &'static str {
+    const fn subcommand_name(self) -> &'static str {
         match self {
             Self::Guard => "guard",
             Self::Forwarder => "forwarder",
@@ -120,7 +120,7 @@ pub enum Request {
 /// Sets `IP_TRANSPARENT`, which needs `CAP_NET_ADMIN` and also works on IPv6 sockets. Accepted
 /// connections inherit it. After a planned move of a VIP, the guard's rules recognize the proxy's
 /// sockets by it.
-fn make_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
+fn set_ip_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
     socket2::SockRef::from(&socket).set_ip_transparent_v4(true)
 }
 
@@ -184,7 +184,11 @@ impl Launcher {
 
     /// Makes the launcher start a guard or a forwarder process that takes its orders from `socket`.
     /// If the start fails, the launcher closes the socket.
-    pub(crate) fn start(&self, role: Role, socket: BorrowedFd<'_>) -> io::Result<()> {
+    pub(crate) fn start_helper_process(
+        &self,
+        role: Role,
+        socket: BorrowedFd<'_>,
+    ) -> io::Result<()> {
         self.send(&Request::Start(role), Some(socket))
     }
 
@@ -196,23 +200,24 @@ impl Launcher {
 
     /// Tells the launcher that this new daemon is now the running one, which gets the signals and
     /// is restarted if it dies.
-    pub fn take_over(&self) -> io::Result<()> {
+    pub fn register_as_running_daemon(&self) -> io::Result<()> {
         self.send(&Request::TakeOver, None)
     }
 
     /// Makes the launcher execute the same binary as this daemon. Other requests wait for some
     /// milliseconds meanwhile.
-    pub fn upgrade(&self) -> io::Result<()> {
+    pub fn request_launcher_upgrade(&self) -> io::Result<()> {
         self.send(&Request::Upgrade, None)
     }
 
     /// Whether the installed binary is another file than the running one.
-    pub fn has_new_program(&self) -> bool {
-        self.request(&Request::CheckProgram, None).is_err()
+    pub fn has_new_binary_installed(&self) -> bool {
+        self.request_and_wait_for_reply(&Request::CheckProgram, None)
+            .is_err()
     }
 
     /// Makes the launcher kill its child processes with this role that still run.
-    pub fn kill(&self, role: Role) -> io::Result<()> {
+    pub fn kill_processes_with_role(&self, role: Role) -> io::Result<()> {
         self.send(&Request::Kill(role), None)
     }
 
@@ -220,11 +225,11 @@ impl Launcher {
     /// permission, the launcher does both.
     pub fn bind(&self, socket: BorrowedFd<'_>, address: SocketAddr) -> io::Result<()> {
         let bind = || Ok(rustix::net::bind(socket, &address)?);
-        match make_transparent(socket).and_then(|()| bind()) {
+        match set_ip_transparent(socket).and_then(|()| bind()) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             bound => return bound,
         }
-        match self.request(&Request::Bind(address), Some(socket)) {
+        match self.request_and_wait_for_reply(&Request::Bind(address), Some(socket)) {
             // The launcher refuses an address that is not in the files that it has read. Try a
             // plain bind then, without `IP_TRANSPARENT`.
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => bind(),
@@ -234,16 +239,16 @@ impl Launcher {
 
     /// Makes the launcher open a raw socket for VRRP packets, for the VIP with this name. Fails
     /// unless that VIP has the option `vrrp`.
-    pub fn open_vrrp(&self, vip: &str) -> io::Result<OwnedFd> {
-        let socket = self.request(&Request::OpenVrrp(vip.to_owned()), None)?;
+    pub fn open_vrrp_socket(&self, vip: &str) -> io::Result<OwnedFd> {
+        let socket = self.request_and_wait_for_reply(&Request::OpenVrrp(vip.to_owned()), None)?;
         socket.ok_or_else(|| io::Error::other("the launcher sent no socket"))
     }
 
     /// Makes the launcher read the configuration file and the files that it names, and returns the
     /// copies.
-    pub fn read_files(&self) -> io::Result<Files> {
+    pub fn read_config_files(&self) -> io::Result<Files> {
         from_memory_file(
-            self.request(&Request::ReadFiles, None)?
+            self.request_and_wait_for_reply(&Request::ReadFiles, None)?
                 .ok_or(io::ErrorKind::InvalidData)?
                 .into(),
         )
@@ -251,22 +256,22 @@ impl Launcher {
 
     /// The configuration files with which the last daemon ran before it crashed. `None` at the
     /// first start.
-    pub fn working_files(&self) -> io::Result<Option<Files>> {
-        self.request(&Request::WorkingFiles, None)?
+    pub fn last_applied_config_files(&self) -> io::Result<Option<Files>> {
+        self.request_and_wait_for_reply(&Request::WorkingFiles, None)?
             .map(|file| from_memory_file(file.into()))
             .transpose()
     }
 
     /// Makes the launcher keep the configuration files with this digest, so that the next daemon
     /// starts with them if this one crashes.
-    pub fn keep_files(&self, digest: FilesDigest) {
+    pub fn keep_config_files_for_restart(&self, digest: FilesDigest) {
         if let Err(error) = self.send(&Request::KeepFiles(digest), None) {
             tracing::warn!(%error, "after a crash the node would start with an earlier configuration");
         }
     }
 
     /// Whether `SIGSTOP` or a debugger has stopped the launcher.
-    pub fn is_stopped(&self) -> bool {
+    pub fn is_suspended(&self) -> bool {
         let mut start = [0; 64];
         let length = self
             .stat
@@ -283,11 +288,11 @@ impl Launcher {
     }
 
     /// A handle without a launcher behind it, for tests. Every request fails.
-    pub fn missing() -> Self {
+    pub fn disconnected_for_tests() -> Self {
         Self::new(Channel::pair().expect("a socket pair").0, None).expect("a copy of the socket")
     }
 
-    fn request(
+    fn request_and_wait_for_reply(
         &self,
         request: &Request,
         attached: Option<BorrowedFd<'_>>,
@@ -332,12 +337,12 @@ pub fn drop_privileges(user: &User) -> io::Result<()> {
 /// to hand its VIPs over, and then closes the channel. That includes `SIGABRT`, which systemd's
 /// watchdog sends to all processes: guard and forwarder have to survive it to clean up. A call of
 /// `abort` still ends the process.
-pub(crate) fn run_as(
+pub(crate) fn run_confined_helper_process(
     role: Role,
     capabilities: CapabilitySet,
     run: impl FnOnce(OwnedFd, Scope, Channel, Option<String>) -> io::Result<()>,
 ) -> ExitCode {
-    ignore(&[
+    ignore_signals(&[
         libc::SIGABRT,
         libc::SIGTERM,
         libc::SIGINT,
@@ -350,21 +355,25 @@ pub(crate) fn run_as(
         let Received::Messages(mut ids, Some(socket)) = launcher.receive()? else {
             return Err(io::Error::other("it has no connection to a daemon"));
         };
-        let confined = privileges::confine(ids.pop().flatten(), capabilities);
+        let confined = privileges::confine_helper_process(ids.pop().flatten(), capabilities);
         let unconfined = confined.err().map(|error| error.to_string());
         let mut scope = Scope::default();
-        scope.update(&mut launcher)?;
+        scope.receive_additions_from_launcher(&mut launcher)?;
         // Give `run` only a copy of the socket. The daemon takes its closing as the end of this
         // process, so it has to outlast everything that `run` has opened.
         run(socket.try_clone()?, scope, launcher, unconfined)
     };
-    let outcome = start()
-        .map_err(|error| log::error(format!("the {} process failed: {error}", role.command())));
+    let outcome = start().map_err(|error| {
+        log::error(format!(
+            "the {} process failed: {error}",
+            role.subcommand_name()
+        ))
+    });
     outcome.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 #[allow(unsafe_code)]
-fn ignore(signals: &[libc::c_int]) {
+fn ignore_signals(signals: &[libc::c_int]) {
     for &signal in signals {
         // SAFETY: no handler is installed.
         unsafe { libc::signal(signal, libc::SIG_IGN) };
@@ -394,9 +403,9 @@ mod tests {
         let (mut process, socket) = Channel::pair().unwrap();
         let launcher = Launcher::new(Channel::new(socket), None).unwrap();
         std::thread::scope(|scope| {
-            let waiting = scope.spawn(|| launcher.working_files());
+            let waiting = scope.spawn(|| launcher.last_applied_config_files());
             assert!(matches!(next_request(&mut process), Request::WorkingFiles));
-            launcher.kill(Role::Guard).unwrap();
+            launcher.kill_processes_with_role(Role::Guard).unwrap();
             assert!(matches!(
                 next_request(&mut process),
                 Request::Kill(Role::Guard)

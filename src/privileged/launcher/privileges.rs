@@ -46,7 +46,7 @@ struct Ids {
 impl Ids {
     /// The ids of a system user and of its supplementary groups. `group`, if set, replaces the
     /// user's primary group.
-    fn of(user: SystemUser, group: Option<nix::unistd::Gid>) -> io::Result<Self> {
+    fn from_system_user(user: SystemUser, group: Option<nix::unistd::Gid>) -> io::Result<Self> {
         let group = group.unwrap_or(user.gid);
         let groups = getgrouplist(&std::ffi::CString::new(user.name.as_str())?, group)?;
         Ok(Self {
@@ -72,7 +72,7 @@ impl User {
         let names = name.map_or(USERS.to_vec(), |name| vec![name]);
         for name in names {
             if let Some(user) = SystemUser::from_name(name)? {
-                let ids = Ids::of(user, None)?;
+                let ids = Ids::from_system_user(user, None)?;
                 return Ok(Self(is_mapped(ids.user.as_raw()).then_some(ids)));
             }
         }
@@ -81,7 +81,7 @@ impl User {
 
     /// Looks up the user and the groups that a systemd unit sets with `User`, `Group` and
     /// `SupplementaryGroups`. Each is a name or a number.
-    pub fn with_groups<'a>(
+    pub fn from_systemd_unit_settings<'a>(
         name: &str,
         group: Option<&str>,
         further: impl Iterator<Item = &'a str>,
@@ -105,7 +105,7 @@ impl User {
             |id| SystemUser::from_uid(id.into()),
         )?;
         let user = user.ok_or_else(|| missing("user", name.to_owned()))?;
-        let mut ids = Ids::of(user, group.map(find_group).transpose()?)?;
+        let mut ids = Ids::from_system_user(user, group.map(find_group).transpose()?)?;
         for name in further {
             ids.groups.push(Gid::from_raw(find_group(name)?.as_raw()));
         }
@@ -127,7 +127,7 @@ impl User {
     /// The user and group ids that should own the secret and the control socket. `None` leaves them
     /// to the calling user. That includes a daemon that runs as `nobody`, because other services
     /// share that user.
-    pub fn owner(&self) -> Option<Owner> {
+    pub fn owner_for_private_files(&self) -> Option<Owner> {
         if self.name() == Some("nobody") {
             None
         } else {
@@ -137,7 +137,7 @@ impl User {
 
     /// Finds a path through which this user could replace `file`: the file itself or a directory
     /// above it that the user owns. `None` for root.
-    pub fn owned_part_of(&self, file: &Path) -> Option<PathBuf> {
+    pub fn find_owned_file_or_ancestor(&self, file: &Path) -> Option<PathBuf> {
         let (user, _) = self.ids().filter(|(user, _)| *user != 0)?;
         let is_owned = |path: &&Path| path.metadata().is_ok_and(|file| file.uid() == user);
         file.canonicalize()
@@ -149,13 +149,15 @@ impl User {
 
     /// Takes all privileges from the calling thread and from those that it starts later.
     pub fn drop_privileges(&self) -> io::Result<()> {
-        keep_capabilities(CapabilitySet::empty(), DAEMON_BOUNDS, || self.change())?;
-        seccomp::restrict_daemon()
+        drop_capabilities_except(CapabilitySet::empty(), DAEMON_BOUNDS, || {
+            self.switch_thread_to_user()
+        })?;
+        seccomp::install_daemon_filter()
     }
 
     /// Runs `action` in a thread without privileges. The threads that `action` starts have none
     /// either.
-    pub fn run<T: Send>(&self, action: impl FnOnce() -> T + Send) -> io::Result<T> {
+    pub fn run_unprivileged<T: Send>(&self, action: impl FnOnce() -> T + Send) -> io::Result<T> {
         let run = || self.drop_privileges().map(|()| action());
         thread::scope(|scope| {
             let thread = thread::Builder::new().spawn_scoped(scope, run)?;
@@ -165,17 +167,17 @@ impl User {
         })
     }
 
-    fn change(&self) -> io::Result<()> {
-        self.0
-            .as_ref()
-            .map_or(Ok(()), |ids| change_ids(ids.user, ids.group, &ids.groups))
+    fn switch_thread_to_user(&self) -> io::Result<()> {
+        self.0.as_ref().map_or(Ok(()), |ids| {
+            set_thread_user_and_groups(ids.user, ids.group, &ids.groups)
+        })
     }
 }
 
 /// Whether this process has `CAP_NET_ADMIN` and `CAP_NET_RAW`, so that a guard process started from
 /// the same binary would have them too. An upgrade can lose them, because a copy of a file lacks
 /// the capabilities from `setcap`.
-pub fn can_change_network() -> bool {
+pub fn has_network_capabilities() -> bool {
     capabilities(None).is_ok_and(|sets| {
         sets.effective
             .contains(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW)
@@ -185,7 +187,7 @@ pub fn can_change_network() -> bool {
 /// The user and group ids for guard and forwarder. `None` if they keep those of the launcher,
 /// because that is not the host's root. The option `user` is ignored here, because it may name
 /// root.
-pub(super) fn helper_ids() -> Option<(u32, u32)> {
+pub(super) fn helper_user_and_group_ids() -> Option<(u32, u32)> {
     User::find(None).map_or(is_mapped(NOBODY).then_some((NOBODY, NOBODY)), |user| {
         user.ids()
     })
@@ -193,20 +195,23 @@ pub(super) fn helper_ids() -> Option<(u32, u32)> {
 
 /// Confines the only thread of a guard or a forwarder: it gets the user and the group of `ids`,
 /// only the capabilities `kept`, and a seccomp filter. If one step fails, the others still apply.
-pub(super) fn confine(ids: Option<(u32, u32)>, kept: CapabilitySet) -> io::Result<()> {
+pub(super) fn confine_helper_process(
+    ids: Option<(u32, u32)>,
+    kept: CapabilitySet,
+) -> io::Result<()> {
     let change_user = || {
         let Some((user, group)) = ids else {
             return Ok(());
         };
         set_keep_capabilities(true)?;
-        change_ids(Uid::from_raw(user), Gid::from_raw(group), &[])
+        set_thread_user_and_groups(Uid::from_raw(user), Gid::from_raw(group), &[])
     };
-    let limited = keep_capabilities(kept, kept, change_user)
-        .or_else(|error| keep_capabilities(kept, kept, || Ok(())).and(Err(error)));
-    limited.and(seccomp::restrict_helper())
+    let limited = drop_capabilities_except(kept, kept, change_user)
+        .or_else(|error| drop_capabilities_except(kept, kept, || Ok(())).and(Err(error)));
+    limited.and(seccomp::install_helper_filter())
 }
 
-fn change_ids(user: Uid, group: Gid, groups: &[Gid]) -> io::Result<()> {
+fn set_thread_user_and_groups(user: Uid, group: Gid, groups: &[Gid]) -> io::Result<()> {
     set_thread_groups(groups)?;
     set_thread_res_gid(group, group, group)?;
     Ok(set_thread_res_uid(user, user, user)?)
@@ -214,7 +219,7 @@ fn change_ids(user: Uid, group: Gid, groups: &[Gid]) -> io::Result<()> {
 
 /// Takes all capabilities except `kept` from the calling thread and from those that it starts
 /// later. They can't get others back, not even with a program that belongs to root.
-fn keep_capabilities(
+fn drop_capabilities_except(
     kept: CapabilitySet,
     bounding_set: CapabilitySet,
     change_user: impl FnOnce() -> io::Result<()>,
@@ -270,7 +275,7 @@ mod tests {
                 .arg("/proc/self/status")
                 .output()
         };
-        let output = User::default().run(run).unwrap();
+        let output = User::default().run_unprivileged(run).unwrap();
         std::fs::remove_file(&program).unwrap();
         if let Err(error) = marked {
             println!("skipped: can't give a file a capability: {error}");
@@ -283,7 +288,7 @@ mod tests {
     #[test]
     fn threads_without_privileges_have_no_capabilities_and_get_none() {
         let status = User::default()
-            .run(|| std::fs::read_to_string("/proc/thread-self/status"))
+            .run_unprivileged(|| std::fs::read_to_string("/proc/thread-self/status"))
             .unwrap()
             .unwrap();
         let value = |name: &str| {

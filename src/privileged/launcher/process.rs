@@ -20,14 +20,16 @@ use tokio::io::unix::AsyncFd;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 use tokio::time::{Instant, timeout};
 
-use super::channel::{Channel, Received, async_socket};
+use super::channel::{Channel, Received, register_with_tokio};
 use super::children::{Child, Helpers};
-use super::decoy::decoy_address;
+use super::decoy::tproxy_decoy_address;
 use super::files::{FileStore, FilesDigest, from_memory_file, to_memory_file};
-use super::privileges::helper_ids;
-use super::program::{CHILDREN, DECOYS, FILES, Program, block_signals, installed_path};
+use super::privileges::helper_user_and_group_ids;
+use super::program::{
+    CHILDREN, DECOYS, FILES, Program, installed_binary_path, set_signals_blocked,
+};
 use super::scope::Scope;
-use super::{Reply, Request, Role, Signals, ignore, log};
+use super::{Reply, Request, Role, Signals, ignore_signals, log};
 use crate::netlink::Version;
 use chinthe_wire::vrrp;
 
@@ -45,7 +47,7 @@ const MAX_HELPERS: usize = 8;
 pub fn main(config: PathBuf) -> ExitCode {
     // Ignore two signals that would kill the node; all child processes inherit this. Log rotation
     // tools send `SIGUSR1`, and a log that exceeds `ulimit -f` causes `SIGXFSZ`.
-    ignore(&[libc::SIGUSR1, libc::SIGXFSZ]);
+    ignore_signals(&[libc::SIGUSR1, libc::SIGXFSZ]);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -101,7 +103,7 @@ impl Daemon {
         if let Some(old_daemon) = old_daemon {
             channel.send(&Reply(Ok(())), Some(old_daemon.as_fd()))?;
         }
-        let channel = async_socket(channel)?;
+        let channel = register_with_tokio(channel)?;
         Ok(Self {
             process: Child::start(
                 program
@@ -132,18 +134,18 @@ impl Daemon {
 impl LauncherProcess {
     fn new(config: PathBuf) -> io::Result<Self> {
         let signals = Signals::new()?;
-        block_signals(false);
+        set_signals_blocked(false);
         Ok(Self {
             config,
             files: FileStore::default(),
             signals,
             child_ended: signal(SignalKind::child())?,
             helpers: Helpers::default(),
-            helper_ids: helper_ids(),
+            helper_ids: helper_user_and_group_ids(),
             forwarder: None,
-            decoys: open_decoys(),
+            decoys: open_tproxy_decoy_listeners(),
             program: Program::Running,
-            installed: installed_path()?,
+            installed: installed_binary_path()?,
             new_daemon: None,
             is_stopping: false,
             is_recovering: false,
@@ -161,7 +163,7 @@ impl LauncherProcess {
             drop(daemon);
             let was_short = started_at.elapsed() < SHORT_LIFE;
             self.new_daemon = None;
-            self.helpers.await_end().await;
+            self.helpers.clean_up_after_daemon_exit().await;
             // If the daemon has exited by itself, exit with its status. The exception is a failed
             // start after a crash: the node has run with these files, and what is missing on the
             // host, such as an address or a port, may come back. So keep retrying.
@@ -179,8 +181,8 @@ impl LauncherProcess {
                     "the daemon was killed by signal {signal}; another one starts"
                 ));
             }
-            self.is_recovering = self.files.working().is_some();
-            if was_short && self.is_stopped_within(RESTART_PAUSE).await {
+            self.is_recovering = self.files.last_applied_files().is_some();
+            if was_short && self.receives_sigterm_within(RESTART_PAUSE).await {
                 return Ok(ExitCode::SUCCESS);
             }
         }
@@ -190,13 +192,13 @@ impl LauncherProcess {
     /// Returns its exit status.
     async fn supervise(&mut self, daemon: &mut Daemon) -> io::Result<WaitStatus> {
         loop {
-            self.helpers.remove_ended();
-            if let Some(status) = daemon.process.collect()? {
+            self.helpers.reap_ended();
+            if let Some(status) = daemon.process.try_reap()? {
                 // Read the dead daemon's last requests: it may have applied other files just before
                 // it died, and the next daemon has to start with those.
                 while let Ok(Received::Messages(requests, _)) = daemon.channel.get_mut().receive() {
                     if let [Request::KeepFiles(digest)] = requests[..] {
-                        self.keep_files(digest);
+                        self.keep_config_files_for_restart(digest);
                     }
                 }
                 return Ok(status);
@@ -204,18 +206,18 @@ impl LauncherProcess {
             let of_new_daemon = async { self.new_daemon.as_mut()?.0.next_request().await.ok() };
             tokio::select! {
                 biased;
-                Some((request, attached)) = of_new_daemon => self.carry_out_for_new_daemon(request, attached, daemon),
+                Some((request, attached)) = of_new_daemon => self.handle_request_of_new_daemon(request, attached, daemon),
                 _ = self.child_ended.recv() => {}
-                signal = self.signals.next() => self.pass_on(signal, daemon.process),
+                signal = self.signals.next() => self.forward_signal_to_daemon(signal, daemon.process),
                 request = daemon.next_request() => match request? {
-                    (Request::Upgrade, _) => self.upgrade(daemon).await,
-                    (request, attached) => self.carry_out(request, attached, daemon.channel.get_ref()),
+                    (Request::Upgrade, _) => self.exec_upgraded_binary(daemon).await,
+                    (request, attached) => self.handle_daemon_request(request, attached, daemon.channel.get_ref()),
                 },
             }
         }
     }
 
-    fn pass_on(&mut self, signal: Signal, daemon: Child) {
+    fn forward_signal_to_daemon(&mut self, signal: Signal, daemon: Child) {
         if signal == Signal::TERM && std::mem::replace(&mut self.is_stopping, true) {
             log::warn("second signal: stopping without a handover");
             daemon.signal(Signal::KILL);
@@ -229,14 +231,14 @@ impl LauncherProcess {
     fn start_helper(&mut self, role: Role, socket: Option<OwnedFd>) -> io::Result<()> {
         if !matches!(role, Role::Guard | Role::Forwarder) || self.helpers.count(role) >= MAX_HELPERS
         {
-            return Err(denied());
+            return Err(permission_denied_error());
         }
         let (channel, input) = Channel::pair()?;
-        channel.send(&self.helper_ids, Some(only_unix(socket)?.as_fd()))?;
-        self.send_scope(&channel)?;
+        channel.send(&self.helper_ids, Some(require_unix_socket(socket)?.as_fd()))?;
+        self.send_allowed_scope_to_helper(&channel)?;
         self.helpers.add(
             role,
-            Child::start(&mut self.program.command(role.command(), input))?,
+            Child::start(&mut self.program.command(role.subcommand_name(), input))?,
         );
         if role == Role::Forwarder {
             self.forwarder = Some(channel);
@@ -244,26 +246,26 @@ impl LauncherProcess {
         Ok(())
     }
 
-    fn send_scope(&self, helper: &Channel) -> io::Result<()> {
+    fn send_allowed_scope_to_helper(&self, helper: &Channel) -> io::Result<()> {
         helper.send(
             &Reply(Ok(())),
-            Some(to_memory_file(&Scope::of(self.files.configs()))?.as_fd()),
+            Some(to_memory_file(&Scope::from_configs(self.files.usable_configs()))?.as_fd()),
         )
     }
 
-    fn read_files(&mut self) -> io::Result<File> {
-        let files = to_memory_file(self.files.read(&self.config));
+    fn read_config_into_memory_file(&mut self) -> io::Result<File> {
+        let files = to_memory_file(self.files.read_new_candidate(&self.config));
         if let Some(forwarder) = &self.forwarder {
             // Send the forwarder its new scope before the daemon gets the files and can order
             // anything new. The send fails only if the forwarder has ended.
-            let _ = self.send_scope(forwarder);
+            let _ = self.send_allowed_scope_to_helper(forwarder);
         }
         files
     }
 
     fn start_new_daemon(&mut self, upgrade: bool, old_daemon: Option<OwnedFd>) -> io::Result<()> {
-        let old_daemon = Some(only_unix(old_daemon)?);
-        self.helpers.kill(Role::NewDaemon);
+        let old_daemon = Some(require_unix_socket(old_daemon)?);
+        self.helpers.kill_all_with_role(Role::NewDaemon);
         let program = upgrade
             .then(|| File::open(&self.installed))
             .transpose()?
@@ -273,11 +275,11 @@ impl LauncherProcess {
         self.new_daemon = Some((daemon, program));
         // Read the files, so that the launcher allows what they name. The new daemon reads them
         // itself, because it may be a version with other options.
-        self.files.read(&self.config);
+        self.files.read_new_candidate(&self.config);
         Ok(())
     }
 
-    fn carry_out_for_new_daemon(
+    fn handle_request_of_new_daemon(
         &mut self,
         request: Request,
         attached: Option<OwnedFd>,
@@ -287,7 +289,7 @@ impl LauncherProcess {
             return;
         };
         if !matches!(request, Request::TakeOver) {
-            self.carry_out(request, attached, new.channel.get_ref());
+            self.handle_daemon_request(request, attached, new.channel.get_ref());
             self.new_daemon = Some((new, program));
         } else if self.helpers.remove(new.process) {
             self.helpers
@@ -305,12 +307,12 @@ impl LauncherProcess {
 
     /// Executes the daemon's binary in the launcher's process. Process id, privileges and child
     /// processes stay.
-    async fn upgrade(&mut self, daemon: &Daemon) {
-        block_signals(true);
+    async fn exec_upgraded_binary(&mut self, daemon: &Daemon) {
+        set_signals_blocked(true);
         // Pass on the signals that tokio has already caught, because they would be lost in the
         // `exec`.
         while let Ok(signal) = timeout(Duration::from_millis(1), self.signals.next()).await {
-            self.pass_on(signal, daemon.process);
+            self.forward_signal_to_daemon(signal, daemon.process);
         }
         let execute = || -> io::Result<()> {
             let children = serde_json::to_string(&(daemon.process, &self.helpers))?;
@@ -346,7 +348,7 @@ impl LauncherProcess {
         {
             log::warn(format!("the launcher stays the old program: {error}"));
         }
-        block_signals(false);
+        set_signals_blocked(false);
     }
 
     /// After the `exec` of an [upgrade](Self::exec_upgraded_binary), takes over the child processes
@@ -359,24 +361,29 @@ impl LauncherProcess {
         (process, self.helpers) = serde_json::from_str(&children)?;
         // If the stored files can't be inherited, start with none. The launcher then reads them
         // again when the daemon sends `KeepFiles`.
-        let files = inherit(FILES)
+        let files = take_inherited_descriptors(FILES)
             .pop()
             .and_then(|file| from_memory_file(file.into()).ok());
         self.files = files.unwrap_or_default();
         let channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
         Ok(Some(Daemon {
             process,
-            channel: async_socket(channel)?,
+            channel: register_with_tokio(channel)?,
         }))
     }
 
-    fn carry_out(&mut self, request: Request, attached: Option<OwnedFd>, channel: &Channel) {
+    fn handle_daemon_request(
+        &mut self,
+        request: Request,
+        attached: Option<OwnedFd>,
+        channel: &Channel,
+    ) {
         let result = match request {
             Request::Start(role) => {
                 // No reply is needed: after a failure the attached socket is closed, which the
                 // daemon notices.
                 if let Err(error) = self.start_helper(role, attached) {
-                    log::error(format!("can't start a {}: {error}", role.command()));
+                    log::error(format!("can't start a {}: {error}", role.subcommand_name()));
                 }
                 return;
             }
@@ -389,15 +396,23 @@ impl LauncherProcess {
                 }
                 return;
             }
-            Request::Kill(role) => return self.helpers.kill(role),
-            Request::KeepFiles(digest) => return self.keep_files(digest),
+            Request::Kill(role) => return self.helpers.kill_all_with_role(role),
+            Request::KeepFiles(digest) => return self.keep_config_files_for_restart(digest),
             Request::TakeOver | Request::Upgrade => return,
-            Request::CheckProgram if self.program.is_at(&self.installed) => Ok(None),
+            Request::CheckProgram if self.program.is_same_file_as(&self.installed) => Ok(None),
             Request::CheckProgram => Err(io::ErrorKind::NotFound.into()),
-            Request::Bind(address) => self.bind(attached, address).map(|()| None),
-            Request::OpenVrrp(vip) => self.open_vrrp(&vip).map(|socket| Some(socket.into())),
-            Request::ReadFiles => self.read_files().map(Some),
-            Request::WorkingFiles => self.files.working().map(to_memory_file).transpose(),
+            Request::Bind(address) => self
+                .bind_socket_if_configured(attached, address)
+                .map(|()| None),
+            Request::OpenVrrp(vip) => self
+                .open_vrrp_socket(&vip)
+                .map(|socket| Some(socket.into())),
+            Request::ReadFiles => self.read_config_into_memory_file().map(Some),
+            Request::WorkingFiles => self
+                .files
+                .last_applied_files()
+                .map(to_memory_file)
+                .transpose(),
         };
         let (reply, file) = match result {
             Ok(file) => (Reply(Ok(())), file),
@@ -407,31 +422,38 @@ impl LauncherProcess {
         let _ = channel.send(&reply, file.as_ref().map(AsFd::as_fd));
     }
 
-    fn bind(&self, socket: Option<OwnedFd>, address: SocketAddr) -> io::Result<()> {
-        let socket = socket.ok_or_else(denied)?;
+    fn bind_socket_if_configured(
+        &self,
+        socket: Option<OwnedFd>,
+        address: SocketAddr,
+    ) -> io::Result<()> {
+        let socket = socket.ok_or_else(permission_denied_error)?;
         let protocol = socket_protocol(&socket)?.map(|protocol| protocol.as_raw().get());
-        let services = self.files.configs().flat_map(|config| &config.services);
+        let services = self
+            .files
+            .usable_configs()
+            .flat_map(|config| &config.services);
         let mut services =
             services.filter(|service| protocol == Some(service.transport.number().into()));
         if !services.any(|service| service.listeners.contains(&address)) {
-            return Err(denied());
+            return Err(permission_denied_error());
         }
         rustix::net::bind(&socket, &address)?;
         // Set `IP_TRANSPARENT` only after the bind, because with it the daemon could bind the
         // socket to any address. It fails without `CAP_NET_ADMIN`, but such a node has no VIP and
         // doesn't need it.
-        let _ = super::make_transparent(socket.as_fd());
+        let _ = super::set_ip_transparent(socket.as_fd());
         Ok(())
     }
 
     /// Opens a raw socket for VRRP. The daemon gets one only if the configuration has `vrrp` for
     /// the VIP `name`.
-    fn open_vrrp(&self, name: &str) -> io::Result<OwnedFd> {
-        let vips = self.files.configs().flat_map(|config| &config.vips);
+    fn open_vrrp_socket(&self, name: &str) -> io::Result<OwnedFd> {
+        let vips = self.files.usable_configs().flat_map(|config| &config.vips);
         let vrrp = vips
             .filter(|vip| vip.name == name)
             .find_map(|vip| vip.vrrp.as_ref())
-            .ok_or_else(denied)?;
+            .ok_or_else(permission_denied_error)?;
         let domain = if vrrp.is_ipv6() {
             Domain::IPV6
         } else {
@@ -445,16 +467,16 @@ impl LauncherProcess {
         .into())
     }
 
-    fn keep_files(&mut self, digest: FilesDigest) {
+    fn keep_config_files_for_restart(&mut self, digest: FilesDigest) {
         self.is_recovering = false;
-        if !self.files.keep(digest, &self.config) {
+        if !self.files.mark_as_applied(digest, &self.config) {
             log::warn(
                 "the files have changed while the daemon read them; after a crash it would start with other ones",
             );
         }
     }
 
-    async fn is_stopped_within(&mut self, pause: Duration) -> bool {
+    async fn receives_sigterm_within(&mut self, pause: Duration) -> bool {
         timeout(pause, async {
             while self.signals.next().await != Signal::TERM {}
         })
@@ -466,7 +488,7 @@ impl LauncherProcess {
 /// Takes over the file descriptors whose numbers this process has put into an environment variable
 /// before the `exec` of its upgrade. Each variable must be read only once.
 #[allow(unsafe_code)]
-fn inherit(variable: &str) -> Vec<OwnedFd> {
+fn take_inherited_descriptors(variable: &str) -> Vec<OwnedFd> {
     let numbers = env::var(variable).unwrap_or_default();
     let numbers = numbers
         .split(' ')
@@ -482,8 +504,8 @@ fn inherit(variable: &str) -> Vec<OwnedFd> {
 /// Opens the dummy TCP listeners at [`tproxy_decoy_address`], which the `tproxy` rules need to
 /// recognize packets without a local connection. After an upgrade of the launcher, reuses those
 /// that it had before.
-fn open_decoys() -> Vec<OwnedFd> {
-    let mut inherited = inherit(DECOYS);
+fn open_tproxy_decoy_listeners() -> Vec<OwnedFd> {
+    let mut inherited = take_inherited_descriptors(DECOYS);
     inherited.retain(|decoy| fcntl_setfd(decoy, FdFlags::CLOEXEC).is_ok());
     if !inherited.is_empty() {
         return inherited;
@@ -492,7 +514,7 @@ fn open_decoys() -> Vec<OwnedFd> {
         // Skip the decoy if the kernel lacks IPv6, or if the launcher lacks `CAP_NET_ADMIN`. A node
         // without that capability has no VIP.
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None).ok()?;
-        super::make_transparent(socket.as_fd()).ok()?;
+        super::set_ip_transparent(socket.as_fd()).ok()?;
         // Use `SO_REUSEPORT`, because other instances in this network namespace bind the same
         // address.
         let result = socket
@@ -506,7 +528,7 @@ fn open_decoys() -> Vec<OwnedFd> {
         Some(socket.into())
     };
     Version::ALL
-        .map(decoy_address)
+        .map(tproxy_decoy_address)
         .into_iter()
         .filter_map(open)
         .collect()
@@ -514,12 +536,12 @@ fn open_decoys() -> Vec<OwnedFd> {
 
 /// Accepts only a Unix socket from the daemon. A privileged process will write to it, and if it
 /// were a netlink socket, the kernel would execute those bytes with that process's capabilities.
-fn only_unix(socket: Option<OwnedFd>) -> io::Result<OwnedFd> {
+fn require_unix_socket(socket: Option<OwnedFd>) -> io::Result<OwnedFd> {
     socket
         .filter(|socket| socket_domain(socket) == Ok(AddressFamily::UNIX))
-        .ok_or_else(denied)
+        .ok_or_else(permission_denied_error)
 }
 
-fn denied() -> io::Error {
+fn permission_denied_error() -> io::Error {
     io::Error::from_raw_os_error(libc::EACCES)
 }

@@ -29,7 +29,7 @@ pub(super) enum Program {
 
 /// The path at which package updates install this program's binary: the path by which the launcher
 /// was started. Links are not resolved, because an update can point them elsewhere.
-pub(super) fn installed_path() -> io::Result<PathBuf> {
+pub(super) fn installed_binary_path() -> io::Result<PathBuf> {
     let started_as = env::args_os().next().map(PathBuf::from);
     match started_as.filter(|path| path.components().count() > 1 && path.is_file()) {
         Some(path) => std::path::absolute(path),
@@ -45,7 +45,7 @@ impl Program {
         }
     }
 
-    pub(super) fn is_at(&self, path: &Path) -> bool {
+    pub(super) fn is_same_file_as(&self, path: &Path) -> bool {
         let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
         identity(&self.path()) == identity(path)
     }
@@ -71,7 +71,7 @@ impl Program {
 /// Blocks or unblocks `SIGTERM`, `SIGINT`, `SIGHUP` and `SIGUSR2`. During the `exec` of an upgrade
 /// the launcher has no handlers, and these signals would kill it. Blocked signals stay pending.
 #[allow(unsafe_code)]
-pub(super) fn block_signals(is_blocked: bool) {
+pub(super) fn set_signals_blocked(is_blocked: bool) {
     let change = if is_blocked {
         libc::SIG_BLOCK
     } else {

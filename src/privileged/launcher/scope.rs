@@ -46,13 +46,13 @@ pub(crate) enum Named {
 pub(crate) struct Scope(BTreeSet<Named>);
 
 impl Scope {
-    pub(crate) fn of<'a>(configs: impl Iterator<Item = &'a Config>) -> Self {
+    pub(crate) fn from_configs<'a>(configs: impl Iterator<Item = &'a Config>) -> Self {
         let mut scope = Self::default();
-        configs.for_each(|config| scope.add(config));
+        configs.for_each(|config| scope.allow_all_named_in(config));
         scope
     }
 
-    fn add(&mut self, config: &Config) {
+    fn allow_all_named_in(&mut self, config: &Config) {
         for vip in &config.vips {
             for interface in vip
                 .interface
@@ -99,21 +99,27 @@ impl Scope {
     }
 
     /// Adds to this allowlist the entries that the launcher has sent since the last call.
-    pub(crate) fn update(&mut self, launcher: &mut Channel) -> io::Result<()> {
+    pub(crate) fn receive_additions_from_launcher(
+        &mut self,
+        launcher: &mut Channel,
+    ) -> io::Result<()> {
         while let Received::Messages(_, Some(file)) = launcher.receive::<Reply>()? {
             self.0.append(&mut from_memory_file::<Self>(file.into())?.0);
         }
         Ok(())
     }
 
-    pub(crate) fn has(&self, named: &Named) -> bool {
+    pub(crate) fn allows(&self, named: &Named) -> bool {
         self.0.contains(named)
     }
 
     /// Checks that this allowlist has all `needed` entries. The error is a message for the operator
     /// that names the first missing one.
-    pub(crate) fn check(&self, needed: impl IntoIterator<Item = Named>) -> Result<(), String> {
-        let missing = needed.into_iter().find(|named| !self.has(named));
+    pub(crate) fn require_all_allowed(
+        &self,
+        needed: impl IntoIterator<Item = Named>,
+    ) -> Result<(), String> {
+        let missing = needed.into_iter().find(|named| !self.allows(named));
         missing.map_or(Ok(()), |named| {
             Err(format!("the configuration does not name {named:?}"))
         })

@@ -117,7 +117,7 @@ const HELPER_CALLS: &[i64] = &[
 
 /// Installs the daemon's seccomp filter, which refuses the [`REFUSED_CALLS`] to the calling thread
 /// and to those that it starts later.
-pub(super) fn restrict_daemon() -> io::Result<()> {
+pub(super) fn install_daemon_filter() -> io::Result<()> {
     // Refuse `TIOCSTI`: the log may be root's terminal, and this ioctl would type commands into it.
     let typing = (SYS_ioctl, 1, SeccompCmpOp::Eq, TIOCSTI as u32);
     // Refuse new user namespaces. All other namespaces need a capability, which only a new user
@@ -125,7 +125,7 @@ pub(super) fn restrict_daemon() -> io::Result<()> {
     let user = CLONE_NEWUSER as u32;
     let namespace = (SYS_clone, 0, SeccompCmpOp::MaskedEq(user.into()), user);
     let refusal = |error: i32| SeccompAction::Errno(error as u32);
-    apply(
+    install_seccomp_filter(
         &REFUSED_CALLS,
         &[typing, namespace],
         refusal(EPERM),
@@ -133,14 +133,14 @@ pub(super) fn restrict_daemon() -> io::Result<()> {
     )?;
     // Refuse `clone3`, because a filter can't read its flags. With `ENOSYS` a libc falls back to
     // `clone`.
-    apply(&[SYS_clone3], &[], refusal(ENOSYS), SeccompAction::Allow)
+    install_seccomp_filter(&[SYS_clone3], &[], refusal(ENOSYS), SeccompAction::Allow)
 }
 
 /// Installs a seccomp filter that allows the calling thread, and those that it starts later, only
 /// the system calls that the guard and forwarder processes need. They can't start a program, trace
 /// a process or write a file. Other calls fail with `ENOSYS`, so that a libc falls back to an older
 /// call, as from `clone3` to `clone`.
-pub(super) fn restrict_helper() -> io::Result<()> {
+pub(super) fn install_helper_filter() -> io::Result<()> {
     let writing = || SeccompCmpOp::MaskedEq((O_ACCMODE | O_CREAT | O_TRUNC) as u64);
     let thread = CLONE_THREAD as u32;
     let conditional = [
@@ -154,7 +154,7 @@ pub(super) fn restrict_helper() -> io::Result<()> {
         (SYS_ioctl, 1, SeccompCmpOp::Eq, FIONBIO as u32),
         (SYS_ioctl, 1, SeccompCmpOp::Eq, SIOCGIFNAME as u32),
     ];
-    apply(
+    install_seccomp_filter(
         HELPER_CALLS,
         &conditional,
         SeccompAction::Allow,
@@ -165,7 +165,7 @@ pub(super) fn restrict_helper() -> io::Result<()> {
 /// Installs a seccomp filter. The system calls in `calls` get the action `listed`. So does each one
 /// in `conditional` if its argument with the given index passes the comparison. All other calls get
 /// the action `others`.
-fn apply(
+fn install_seccomp_filter(
     calls: &[i64],
     conditional: &[(i64, u8, SeccompCmpOp, u32)],
     listed: SeccompAction,
@@ -214,7 +214,7 @@ mod tests {
             })
         };
         let attempt = move || {
-            restrict_daemon().unwrap();
+            install_daemon_filter().unwrap();
             assert!(Command::new("true").status().unwrap().success());
             errors()
         };
@@ -227,7 +227,7 @@ mod tests {
         let path = std::env::temp_dir().join(format!("chinthe-seccomp-{}", std::process::id()));
         fs::write(&path, "a").unwrap();
         let attempt = || {
-            restrict_helper().unwrap();
+            install_helper_filter().unwrap();
             assert_eq!(
                 thread::scope(|scope| scope.spawn(|| fs::read(&path)).join())
                     .unwrap()

@@ -25,12 +25,12 @@ impl Attributes {
 
     /// Starts a list of attributes that is preceded by the raw bytes of a kernel structure, whose
     /// length is a multiple of four bytes.
-    pub(crate) fn after(structure: &[u8]) -> Self {
+    pub(crate) fn starting_with_struct(structure: &[u8]) -> Self {
         Self(structure.to_vec())
     }
 
     /// Builds one netlink attribute for each pair of attribute type and 32-bit number.
-    pub(crate) fn of(numbers: &[(u16, u32)]) -> Self {
+    pub(crate) fn from_numbers(numbers: &[(u16, u32)]) -> Self {
         numbers.iter().fold(Self::new(), |all, (kind, number)| {
             all.number(*kind, *number)
         })
@@ -96,7 +96,7 @@ pub(crate) fn attributes(bytes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]>
 }
 
 /// The first netlink attribute of the type `kind` in `bytes`, as a big-endian 32-bit number.
-pub(crate) fn number(bytes: &[u8], kind: u16) -> Option<u32> {
+pub(crate) fn find_u32_attribute(bytes: &[u8], kind: u16) -> Option<u32> {
     Some(u32::from_be_bytes(
         *attributes(bytes, kind).next()?.first_chunk()?,
     ))

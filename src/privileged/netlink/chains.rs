@@ -7,7 +7,7 @@ use rustix::net::netlink::NETFILTER;
 use super::nf_tables::{OUTPUT, PREROUTING, dump_chains, dump_rules};
 use super::rule::NF_DROP;
 use super::uapi::*;
-use super::{attributes, number, open_socket, request_first};
+use super::{attributes, find_u32_attribute, open_socket, request_first_messages};
 
 /// The kernel's numbers for the nftables families `inet`, `ip` and `ip6`.
 const FAMILIES: [u8; 3] = [1, 2, 10];
@@ -27,14 +27,14 @@ pub(super) struct Chain {
 
 /// Reads the host's nftables base chains for IP packets that have the type `kind`: `filter` or
 /// `nat`.
-pub(super) fn chains(kind: &str) -> io::Result<Vec<Chain>> {
-    let reply = request_first(
+pub(super) fn read_base_chains(kind: &str) -> io::Result<Vec<Chain>> {
+    let reply = request_first_messages(
         &open_socket(Some(NETFILTER), 0)?,
         &dump_chains(),
         MAX_CHAINS,
     )?;
     Ok(reply
-        .accepted()?
+        .into_result()?
         .iter()
         .filter_map(|chain| Chain::read(chain, kind))
         .collect())
@@ -43,16 +43,16 @@ pub(super) fn chains(kind: &str) -> io::Result<Vec<Chain>> {
 impl Chain {
     fn read(message: &[u8], kind: &str) -> Option<Self> {
         let (&[family, ..], chain) = message.split_first_chunk::<4>()?;
-        let hook = number(
+        let hook = find_u32_attribute(
             attributes(chain, NFTA_CHAIN_HOOK).next()?,
             NFTA_HOOK_HOOKNUM,
         )?;
         let is_wanted = FAMILIES.contains(&family)
             && (PREROUTING..=OUTPUT).contains(&hook)
-            && text(chain, NFTA_CHAIN_TYPE)? == kind;
-        let table = text(chain, NFTA_TABLE_NAME)?;
-        let name = text(chain, NFTA_CHAIN_NAME)?;
-        let drops_by_default = number(chain, NFTA_CHAIN_POLICY)? == NF_DROP;
+            && find_string_attribute(chain, NFTA_CHAIN_TYPE)? == kind;
+        let table = find_string_attribute(chain, NFTA_TABLE_NAME)?;
+        let name = find_string_attribute(chain, NFTA_CHAIN_NAME)?;
+        let drops_by_default = find_u32_attribute(chain, NFTA_CHAIN_POLICY)? == NF_DROP;
         is_wanted.then_some(Self {
             family,
             table,
@@ -62,7 +62,7 @@ impl Chain {
         })
     }
 
-    pub(super) fn text(&self) -> String {
+    pub(super) fn quoted_name(&self) -> String {
         format!("`{} {}`", self.table, self.name)
     }
 
@@ -70,11 +70,11 @@ impl Chain {
     /// table.
     pub(super) fn rules_of(&self, name: &str) -> io::Result<Vec<Vec<u8>>> {
         let dump = dump_rules(self.family, &self.table, name);
-        request_first(&open_socket(Some(NETFILTER), 0)?, &dump, MAX_RULES)?.accepted()
+        request_first_messages(&open_socket(Some(NETFILTER), 0)?, &dump, MAX_RULES)?.into_result()
     }
 }
 
-pub(super) fn text(bytes: &[u8], kind: u16) -> Option<String> {
+pub(super) fn find_string_attribute(bytes: &[u8], kind: u16) -> Option<String> {
     Some(
         String::from_utf8_lossy(attributes(bytes, kind).next()?)
             .trim_end_matches('\0')

@@ -10,7 +10,9 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::attributes::NETFILTER_HEADER;
-use super::nf_tables::{Batch, Family, TableName, describe_table, dump_elements, keys};
+use super::nf_tables::{
+    Batch, Family, TableName, dump_elements, parse_element_keys, table_and_rules_requests,
+};
 use super::request;
 
 /// For each address family, a hash of one nftables table as the kernel has listed it right after it
@@ -22,8 +24,9 @@ pub(crate) struct Digests(Arc<Mutex<BTreeMap<Family, Option<u64>>>>);
 impl Digests {
     /// Stores the hash of an nftables table whose rules were just written, as the kernel lists it.
     /// `kernel` is a netfilter socket.
-    pub(crate) fn record(&self, kernel: &OwnedFd, family: Family, table: &TableName) {
-        self.lock().insert(family, digest(kernel, family, table));
+    pub(crate) fn record_table_hash(&self, kernel: &OwnedFd, family: Family, table: &TableName) {
+        self.lock()
+            .insert(family, hash_table_in_kernel(kernel, family, table));
     }
 
     /// Whether the nftables table in the kernel still has the flags and rules whose hash was
@@ -35,19 +38,24 @@ impl Digests {
         family: Family,
         table: &TableName,
     ) -> bool {
-        let found = digest(kernel, family, table);
+        let found = hash_table_in_kernel(kernel, family, table);
         found.is_some() && self.lock().get(&family) == Some(&found)
     }
 
     /// Whether the kernel still has the result of `batch`, which writes or removes a whole table.
-    pub(super) fn is_intact(&self, kernel: &OwnedFd, batch: &Batch) -> bool {
+    pub(super) fn is_table_as_written(&self, kernel: &OwnedFd, batch: &Batch) -> bool {
         let Batch { family, table, .. } = batch;
         if batch.is_removal() {
-            return digest(kernel, *family, table).is_none();
+            return hash_table_in_kernel(kernel, *family, table).is_none();
         }
         let has_keys = |(set, written): (&str, BTreeSet<&[u8]>)| {
             let reply = request(kernel, &dump_elements(*family, table, set)).unwrap_or_default();
-            written == reply.content.iter().flat_map(|part| keys(part)).collect()
+            written
+                == reply
+                    .content
+                    .iter()
+                    .flat_map(|part| parse_element_keys(part))
+                    .collect()
         };
         self.has_same_rules(kernel, *family, table) && batch.keys_by_set().into_iter().all(has_keys)
     }
@@ -59,10 +67,10 @@ impl Digests {
 
 /// A hash of an nftables table's attributes and rules, as the kernel lists them. `None` if the
 /// table is missing.
-fn digest(kernel: &OwnedFd, family: Family, table: &TableName) -> Option<u64> {
+fn hash_table_in_kernel(kernel: &OwnedFd, family: Family, table: &TableName) -> Option<u64> {
     let mut hasher = DefaultHasher::new();
-    for query in describe_table(family, table) {
-        for part in request(kernel, &query).ok()?.accepted().ok()? {
+    for query in table_and_rules_requests(family, table) {
+        for part in request(kernel, &query).ok()?.into_result().ok()? {
             // The header has the generation number of the whole ruleset.
             hasher.write(part.get(NETFILTER_HEADER..)?);
         }

@@ -6,10 +6,10 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::chains::{Chain, MAX_RULES, chains, text};
+use super::chains::{Chain, MAX_RULES, find_string_attribute, read_base_chains};
 use super::nf_tables::{FORWARD, PREROUTING};
 use super::uapi::*;
-use super::{attributes, number};
+use super::{attributes, find_u32_attribute};
 
 /// Limits for the search through a firewall's chains, because Kubernetes has tens of thousands of
 /// rules. Rules beyond them are assumed to possibly accept any packet.
@@ -79,9 +79,9 @@ enum Action {
 }
 
 /// The forward chains of other programs that drop by their policy, or by a rule without conditions.
-pub(crate) fn dropping_chains() -> io::Result<Vec<DroppingChain>> {
+pub(crate) fn dropping_forward_chains() -> io::Result<Vec<DroppingChain>> {
     let mut dropping = Vec::new();
-    for chain in chains("filter")? {
+    for chain in read_base_chains("filter")? {
         if chain.hook != FORWARD || chain.table.starts_with("chinthe") {
             continue;
         }
@@ -106,9 +106,9 @@ pub(crate) fn dropping_chains() -> io::Result<Vec<DroppingChain>> {
 
 /// The destination ports that other programs redirect with DNAT, as Docker does for a published
 /// port. Rules with a set of ports, and those of iptables-legacy, are not found.
-pub fn published_ports() -> io::Result<Vec<RangeInclusive<u16>>> {
+pub fn ports_with_foreign_dnat() -> io::Result<Vec<RangeInclusive<u16>>> {
     let mut conditions = Vec::new();
-    for chain in chains("nat")? {
+    for chain in read_base_chains("nat")? {
         if chain.hook == PREROUTING && !chain.table.starts_with("chinthe") {
             let mut search = Search::new(&chain, Action::Dnat);
             search.read(&chain.name, &[])?;
@@ -196,14 +196,14 @@ fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
         let data = attributes(expression, NFTA_EXPR_DATA)
             .next()
             .unwrap_or_default();
-        let name = text(expression, NFTA_EXPR_NAME).unwrap_or_default();
+        let name = find_string_attribute(expression, NFTA_EXPR_NAME).unwrap_or_default();
         match name.as_str() {
             "counter" | "log" => {}
             "meta" | "payload" | "ct" => {
                 field = read_field(&name, data);
                 mask.clear();
             }
-            "bitwise" => mask = value(data, NFTA_BITWISE_MASK).unwrap_or_default(),
+            "bitwise" => mask = constant_bytes(data, NFTA_BITWISE_MASK).unwrap_or_default(),
             "cmp" | "range" => {
                 let condition = field.and_then(|field| read_comparison(&name, data, field, &mask));
                 conditions.push(condition.unwrap_or(Condition::Unknown));
@@ -213,7 +213,7 @@ fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
                 conditions.push(Condition::Unknown);
                 // A lookup into register 0 is a verdict map. Its elements are not read, so assume
                 // that it may accept.
-                if number(data, NFTA_LOOKUP_DREG) == Some(0) {
+                if find_u32_attribute(data, NFTA_LOOKUP_DREG) == Some(0) {
                     action = Action::Accept;
                 }
             }
@@ -221,7 +221,7 @@ fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
             "immediate" => action = read_verdict(data).unwrap_or(action),
             "reject" => action = Action::Drop,
             "nat" => action = Action::Dnat,
-            "target" => match text(data, NFTA_TARGET_NAME).as_deref() {
+            "target" => match find_string_attribute(data, NFTA_TARGET_NAME).as_deref() {
                 Some("REJECT") => action = Action::Drop,
                 Some("DNAT") => action = Action::Dnat,
                 _ => {}
@@ -235,14 +235,14 @@ fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
     // The elements of sets are not read, so guess: a lone `ct state { … } accept` is the usual rule
     // for established connections. A chain that drops by default would not accept all new ones.
     if has_set_of_states && conditions.len() == 1 {
-        conditions = vec![has_state(ESTABLISHED, true)];
+        conditions = vec![ct_state_condition(ESTABLISHED, true)];
     }
     (conditions, action)
 }
 
 fn read_field(expression: &str, data: &[u8]) -> Option<Field> {
     Some(match expression {
-        "meta" => match number(data, NFTA_META_KEY)? as i32 {
+        "meta" => match find_u32_attribute(data, NFTA_META_KEY)? as i32 {
             libc::NFT_META_IIF => Field::InputIndex,
             libc::NFT_META_OIF => Field::OutputIndex,
             libc::NFT_META_IIFNAME => Field::InputName,
@@ -251,14 +251,14 @@ fn read_field(expression: &str, data: &[u8]) -> Option<Field> {
             libc::NFT_META_L4PROTO => Field::Protocol,
             _ => return None,
         },
-        "ct" => match number(data, NFTA_CT_KEY)? as i32 {
+        "ct" => match find_u32_attribute(data, NFTA_CT_KEY)? as i32 {
             libc::NFT_CT_STATE => Field::State,
             libc::NFT_CT_STATUS => Field::Status,
             _ => return None,
         },
         _ => match (
-            number(data, NFTA_PAYLOAD_BASE)? as i32,
-            number(data, NFTA_PAYLOAD_OFFSET)?,
+            find_u32_attribute(data, NFTA_PAYLOAD_BASE)? as i32,
+            find_u32_attribute(data, NFTA_PAYLOAD_OFFSET)?,
         ) {
             (libc::NFT_PAYLOAD_NETWORK_HEADER, offset) => Field::Header(offset),
             (libc::NFT_PAYLOAD_TRANSPORT_HEADER, 2) => Field::DestinationPort,
@@ -269,16 +269,16 @@ fn read_field(expression: &str, data: &[u8]) -> Option<Field> {
 
 fn read_comparison(expression: &str, data: &[u8], field: Field, mask: &[u8]) -> Option<Condition> {
     let (first, last, is_negated) = if expression == "range" {
-        let is_negated = number(data, NFTA_RANGE_OP)? as i32 == libc::NFT_CMP_NEQ;
+        let is_negated = find_u32_attribute(data, NFTA_RANGE_OP)? as i32 == libc::NFT_CMP_NEQ;
         (
-            value(data, NFTA_RANGE_FROM_DATA)?,
-            value(data, NFTA_RANGE_TO_DATA)?,
+            constant_bytes(data, NFTA_RANGE_FROM_DATA)?,
+            constant_bytes(data, NFTA_RANGE_TO_DATA)?,
             is_negated,
         )
     } else {
-        let bytes = value(data, NFTA_CMP_DATA)?;
+        let bytes = constant_bytes(data, NFTA_CMP_DATA)?;
         let filled = |byte| vec![byte; bytes.len()];
-        match number(data, NFTA_CMP_OP)? as i32 {
+        match find_u32_attribute(data, NFTA_CMP_OP)? as i32 {
             libc::NFT_CMP_EQ => (bytes.clone(), bytes, false),
             libc::NFT_CMP_NEQ => (bytes.clone(), bytes, true),
             libc::NFT_CMP_LTE => (filled(0), bytes, false),
@@ -300,7 +300,7 @@ fn read_comparison(expression: &str, data: &[u8], field: Field, mask: &[u8]) -> 
 fn read_match(data: &[u8]) -> Option<Vec<Condition>> {
     let info = attributes(data, NFTA_MATCH_INFO).next()?;
     let word = |offset: usize| Some(u16::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
-    match text(data, NFTA_TARGET_NAME)?.as_str() {
+    match find_string_attribute(data, NFTA_TARGET_NAME)?.as_str() {
         "comment" => Some(Vec::new()),
         // The offsets are those of `struct xt_conntrack_mtinfo3`.
         "conntrack" => {
@@ -316,7 +316,10 @@ fn read_match(data: &[u8]) -> Option<Vec<Condition>> {
             } else {
                 u32::MAX
             };
-            Some(vec![has_state(states, negated & MATCHES_STATE == 0)])
+            Some(vec![ct_state_condition(
+                states,
+                negated & MATCHES_STATE == 0,
+            )])
         }
         // A `struct xt_tcp` that tests only the destination port: it allows all source ports, and
         // has no options, flags or negations.
@@ -335,7 +338,7 @@ fn read_match(data: &[u8]) -> Option<Vec<Condition>> {
 
 /// The condition that the connection has one of these conntrack `states`, or with `has_one` false,
 /// none of them.
-fn has_state(states: u32, has_one: bool) -> Condition {
+fn ct_state_condition(states: u32, has_one: bool) -> Condition {
     Condition::Range {
         field: Field::State,
         mask: states.to_ne_bytes().into(),
@@ -348,22 +351,26 @@ fn has_state(states: u32, has_one: bool) -> Condition {
 fn read_verdict(data: &[u8]) -> Option<Action> {
     let value = attributes(data, NFTA_IMMEDIATE_DATA).next()?;
     let verdict = attributes(value, NFTA_DATA_VERDICT).next()?;
-    Some(match number(verdict, NFTA_VERDICT_CODE)? as i32 {
-        libc::NF_ACCEPT => Action::Accept,
-        libc::NF_DROP => Action::Drop,
-        libc::NFT_RETURN => Action::Return,
-        libc::NFT_JUMP | libc::NFT_GOTO => Action::Jump(text(verdict, NFTA_VERDICT_CHAIN)?),
-        _ => Action::Continue,
-    })
+    Some(
+        match find_u32_attribute(verdict, NFTA_VERDICT_CODE)? as i32 {
+            libc::NF_ACCEPT => Action::Accept,
+            libc::NF_DROP => Action::Drop,
+            libc::NFT_RETURN => Action::Return,
+            libc::NFT_JUMP | libc::NFT_GOTO => {
+                Action::Jump(find_string_attribute(verdict, NFTA_VERDICT_CHAIN)?)
+            }
+            _ => Action::Continue,
+        },
+    )
 }
 
 /// The bytes of the constant in the attribute `kind` of an expression.
-fn value(data: &[u8], kind: u16) -> Option<Vec<u8>> {
+fn constant_bytes(data: &[u8], kind: u16) -> Option<Vec<u8>> {
     let constant = attributes(data, kind).next()?;
     Some(attributes(constant, NFTA_DATA_VALUE).next()?.into())
 }
 
 /// Whether a rule drops or rejects packets.
-pub(super) fn drops(rule: &[u8]) -> bool {
+pub(super) fn is_dropping_rule(rule: &[u8]) -> bool {
     read_rule(rule).1 == Action::Drop
 }

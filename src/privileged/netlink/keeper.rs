@@ -12,7 +12,8 @@ use rustix::net::netlink::NETFILTER;
 
 use super::comparison::Digests;
 use super::nf_tables::{
-    Batch, TableName, WatchedTable, encode_together, read_changes, watch_changes,
+    Batch, TableName, WatchedTable, encode_as_one_transaction, open_nftables_event_socket,
+    read_changes_by_others,
 };
 use super::renewal::Renewer;
 use super::requests::{PendingReply, Requests};
@@ -64,7 +65,7 @@ impl Keeper {
         Self {
             renewer: Renewer::open(),
             requests: Requests::start("tables", Some(NETFILTER)),
-            changes: watch_changes().ok(),
+            changes: open_nftables_event_socket().ok(),
             spare_owner: None,
             groups: BTreeMap::new(),
             has_lost_events: false,
@@ -73,7 +74,7 @@ impl Keeper {
 
     /// Sets the daemon's netlink socket that owns the spare tables, the copies that survive
     /// `nft flush ruleset`. Without such a socket no spare tables are written.
-    pub(crate) fn use_spare_owner(&mut self, socket: Option<OwnedFd>) {
+    pub(crate) fn set_spare_table_owner(&mut self, socket: Option<OwnedFd>) {
         self.spare_owner = socket
             .and_then(|socket| adopt_socket(socket).ok())
             .map(Arc::new);
@@ -81,14 +82,14 @@ impl Keeper {
 
     /// Sets the desired nftables tables of a group, and writes what has changed in one transaction.
     /// A table whose rules stay the same only gets new set elements.
-    pub(crate) fn set(&mut self, group: Group, tables: Vec<Batch>) {
+    pub(crate) fn set_desired_tables(&mut self, group: Group, tables: Vec<Batch>) {
         let desired = self.groups.entry(group).or_default();
         let before = std::mem::replace(&mut desired.tables, tables.into());
         // After a refusal the kernel's state is unknown, so write the tables completely.
         if desired.refusal.is_some() {
-            self.write(group, &[]);
+            self.send_table_changes(group, &[]);
         } else if before != desired.tables {
-            self.write(group, &before);
+            self.send_table_changes(group, &before);
         }
     }
 
@@ -100,17 +101,17 @@ impl Keeper {
         name: &TableName,
         build: impl Fn(&TableName) -> Vec<Batch>,
     ) {
-        self.set(Group::Main(part), build(name));
+        self.set_desired_tables(Group::Main(part), build(name));
         if self.spare_owner.is_some() {
-            self.set(Group::Spare(part), build(&name.spare()));
+            self.set_desired_tables(Group::Spare(part), build(&name.spare_table_name()));
         }
     }
 
     /// Renews the nftables tables of the feature `part` whose rules stop applying without a
     /// renewal. If possible, that happens by a packet instead of a transaction.
-    pub(crate) fn renew(&mut self, part: Part) {
+    pub(crate) fn renew_table_lifetimes(&mut self, part: Part) {
         for group in [Group::Main(part), Group::Spare(part)] {
-            let owner = self.owner_of(group);
+            let owner = self.owner_socket_of(group);
             if let Some(desired) = self.groups.get_mut(&group)
                 && desired.refusal.is_none()
                 && desired.tables.iter().any(|table| table.lifetime.is_some())
@@ -118,12 +119,15 @@ impl Keeper {
                 let tables = Arc::clone(&desired.tables);
                 let renewer = self.renewer.clone();
                 let digests = desired.digests.clone();
-                desired.reply = Some(self.requests.run(move |own| {
+                desired.reply = Some(self.requests.run_on_thread(move |own| {
                     if tables.iter().all(|table| renewer.renew_table(own, table)) {
                         return Ok(Reply::default());
                     }
-                    let elements: Vec<_> = tables.iter().filter_map(Batch::renewal).collect();
-                    apply(
+                    let elements: Vec<_> = tables
+                        .iter()
+                        .filter_map(Batch::set_element_changes)
+                        .collect();
+                    apply_or_replace_tables(
                         owner.as_deref().unwrap_or(own),
                         &elements,
                         &tables,
@@ -136,7 +140,7 @@ impl Keeper {
 
     /// The netlink socket that owns a group of nftables tables, and so has to write them; `None` if
     /// any socket can.
-    fn owner_of(&self, group: Group) -> Option<Arc<OwnedFd>> {
+    fn owner_socket_of(&self, group: Group) -> Option<Arc<OwnedFd>> {
         match group {
             Group::Main(_) => None,
             Group::Spare(_) => self.spare_owner.clone(),
@@ -145,7 +149,7 @@ impl Keeper {
 
     /// Reads the queued nftables events. Returns the groups of tables that another program has
     /// changed.
-    pub(crate) fn take_foreign_changes(&mut self) -> Vec<Group> {
+    pub(crate) fn take_groups_changed_by_others(&mut self) -> Vec<Group> {
         let Some(events) = &self.changes else {
             return Vec::new();
         };
@@ -162,7 +166,8 @@ impl Keeper {
             })
         });
         let tables: Vec<_> = tables.collect();
-        let (changed, has_lost) = read_changes(events, &tables, self.requests.port());
+        let (changed, has_lost) =
+            read_changes_by_others(events, &tables, self.requests.netlink_port_id());
         self.has_lost_events |= has_lost;
         Vec::from_iter(changed)
     }
@@ -180,35 +185,37 @@ impl Keeper {
             }
             let tables = Arc::clone(&desired.tables);
             let digests = desired.digests.clone();
-            desired.reply = Some(self.requests.run(move |own| {
-                let changed = tables.iter().filter(|table| !digests.is_intact(own, table));
+            desired.reply = Some(self.requests.run_on_thread(move |own| {
+                let changed = tables
+                    .iter()
+                    .filter(|table| !digests.is_table_as_written(own, table));
                 let changed: Vec<_> = changed.cloned().collect();
                 if changed.is_empty() {
                     return Ok(Reply::default());
                 }
-                apply(own, &changed, &tables, &digests)
+                apply_or_replace_tables(own, &changed, &tables, &digests)
             }));
         }
     }
 
     /// Writes all desired nftables tables of a group to the kernel again, whatever the kernel has.
-    pub(crate) fn restore(&mut self, group: Group) {
-        self.write(group, &[]);
+    pub(crate) fn rewrite_tables(&mut self, group: Group) {
+        self.send_table_changes(group, &[]);
     }
 
     /// The error with which the kernel has refused a group of nftables tables, by the latest reply
     /// that was read. `None` if there was no error.
-    pub(crate) fn refusal(&self, group: Group) -> Option<io::ErrorKind> {
+    pub(crate) fn last_refusal(&self, group: Group) -> Option<io::ErrorKind> {
         self.groups.get(&group)?.refusal
     }
 
     /// Reads the kernel's replies to the writes of nftables tables. Returns each feature whose
     /// tables it has refused with the error, and each one that it accepts again with `None`. Spare
     /// tables are left out: old kernels refuse them, and everything works without them.
-    pub(crate) fn take_results(&mut self) -> Vec<(Part, Option<io::Error>)> {
+    pub(crate) fn take_write_results(&mut self) -> Vec<(Part, Option<io::Error>)> {
         let mut results = Vec::new();
         for (group, desired) in &mut self.groups {
-            let Some(result) = desired.reply.as_mut().and_then(PendingReply::take) else {
+            let Some(result) = desired.reply.as_mut().and_then(PendingReply::take_if_ready) else {
                 continue;
             };
             let is_news = result.is_err() || desired.refusal.is_some();
@@ -225,7 +232,7 @@ impl Keeper {
 
     /// Waits for the kernel's reply to the latest write of the main nftables tables of the feature
     /// `part`. Fails if the kernel has refused them.
-    pub(crate) async fn wait(&mut self, part: Part) -> io::Result<()> {
+    pub(crate) async fn await_tables_written(&mut self, part: Part) -> io::Result<()> {
         let desired = self.groups.entry(Group::Main(part)).or_default();
         let Some(reply) = desired.reply.take() else {
             return Ok(());
@@ -236,20 +243,22 @@ impl Keeper {
     }
 
     /// A reply that arrives when the kernel has carried out all requests so far.
-    pub(crate) fn flush(&self) -> PendingReply<()> {
-        self.requests.run(|_| Ok(()))
+    pub(crate) fn request_barrier(&self) -> PendingReply<()> {
+        self.requests.run_on_thread(|_| Ok(()))
     }
 
     /// Sends the changes that turn a group's `installed` nftables tables into the desired ones.
     /// `installed` is empty if the kernel's state is unknown.
-    fn write(&mut self, group: Group, installed: &[Batch]) {
-        let owner = self.owner_of(group);
+    fn send_table_changes(&mut self, group: Group, installed: &[Batch]) {
+        let owner = self.owner_socket_of(group);
         let desired = self.groups.entry(group).or_default();
         let mut changes = Vec::new();
         let mut leftovers = Vec::new();
         for (position, table) in desired.tables.iter().enumerate() {
             match installed.get(position) {
-                Some(old) if old.has_rules_of(table) => changes.extend(table.renewal()),
+                Some(old) if old.has_same_rules_as(table) => {
+                    changes.extend(table.set_element_changes())
+                }
                 None if table.is_removal() => leftovers.push(table.encode()),
                 _ => changes.push(table.clone()),
             }
@@ -259,33 +268,38 @@ impl Keeper {
             let owner = owner.clone();
             let digests = desired.digests.clone();
             let job = move |own: &OwnedFd| {
-                apply(owner.as_deref().unwrap_or(own), &changes, &tables, &digests)
+                apply_or_replace_tables(
+                    owner.as_deref().unwrap_or(own),
+                    &changes,
+                    &tables,
+                    &digests,
+                )
             };
-            desired.reply = Some(self.requests.run(job));
+            desired.reply = Some(self.requests.run_on_thread(job));
         }
         // These removals fail if the kernel lacks the table's family, so each is a request of its own.
         for removal in leftovers {
             let owner = owner.clone();
             self.requests
-                .run(move |own| request(owner.as_deref().unwrap_or(own), &removal));
+                .run_on_thread(move |own| request(owner.as_deref().unwrap_or(own), &removal));
         }
     }
 }
 
 /// Applies `changes` to nftables tables. If the kernel refuses them, as it does for a table that is
 /// missing or that another version has left, replaces the whole `tables`.
-fn apply(
+fn apply_or_replace_tables(
     socket: &OwnedFd,
     changes: &[Batch],
     tables: &[Batch],
     digests: &Digests,
 ) -> io::Result<Reply> {
-    let send = |bytes: Vec<u8>| request(socket, &bytes)?.accepted();
+    let send = |bytes: Vec<u8>| request(socket, &bytes)?.into_result();
     let mut written = changes;
-    if send(encode_together(changes)).is_err() {
+    if send(encode_as_one_transaction(changes)).is_err() {
         written = tables;
         for table in tables {
-            let result = send(table.clone().after_removal().encode());
+            let result = send(table.clone().preceded_by_table_removal().encode());
             if !table.is_removal() {
                 result?;
             }
@@ -294,8 +308,8 @@ fn apply(
     for rules in written.iter().flat_map(|batch| &batch.optional) {
         let _ = send(rules.encode());
     }
-    for batch in written.iter().filter(|batch| batch.writes_rules()) {
-        digests.record(socket, batch.family, &batch.table);
+    for batch in written.iter().filter(|batch| batch.writes_all_rules()) {
+        digests.record_table_hash(socket, batch.family, &batch.table);
     }
     Ok(Reply::default())
 }

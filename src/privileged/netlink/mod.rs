@@ -35,7 +35,7 @@ use rustix::net::{
     recv, sendto, socket_with,
 };
 
-pub(crate) use self::attributes::{Attributes, attributes, message, number};
+pub(crate) use self::attributes::{Attributes, attributes, find_u32_attribute, message};
 pub(crate) use self::version::Version;
 pub(crate) use chinthe_wire::octets;
 pub(crate) use rtnetlink::packet_core::{
@@ -66,7 +66,7 @@ pub(crate) struct Reply {
 
 impl Reply {
     /// The messages that the request asked for, or the first error.
-    pub(crate) fn accepted(self) -> io::Result<Vec<Vec<u8>>> {
+    pub(crate) fn into_result(self) -> io::Result<Vec<Vec<u8>>> {
         match self.refused.first_key_value() {
             Some((_, code)) => Err(io::Error::from_raw_os_error(*code)),
             None => Ok(self.content),
@@ -100,12 +100,16 @@ pub(crate) fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
 
 /// Sends a request, and reads the kernel's reply. The kernel has to acknowledge it, or refuse it.
 pub(crate) fn request(socket: &OwnedFd, request: &[u8]) -> io::Result<Reply> {
-    request_first(socket, request, usize::MAX)
+    request_first_messages(socket, request, usize::MAX)
 }
 
 /// Sends a netlink request like [`request`], but stops reading the reply after about `limit`
 /// messages. The socket is then of no further use, because the rest stays unread.
-pub(crate) fn request_first(socket: &OwnedFd, request: &[u8], limit: usize) -> io::Result<Reply> {
+pub(crate) fn request_first_messages(
+    socket: &OwnedFd,
+    request: &[u8],
+    limit: usize,
+) -> io::Result<Reply> {
     sendto(
         socket,
         request,
@@ -183,7 +187,7 @@ pub(crate) fn read_events(socket: &OwnedFd, mut handle: impl FnMut(&[u8])) -> io
 
 /// The netlink port id of a socket. The kernel's events carry the port id of the request that
 /// caused them.
-pub(crate) fn port(socket: &OwnedFd) -> io::Result<u32> {
+pub(crate) fn netlink_port_id(socket: &OwnedFd) -> io::Result<u32> {
     Ok(SocketAddrNetlink::try_from(getsockname(socket)?)?.pid())
 }
 
@@ -247,7 +251,7 @@ pub(crate) fn from_kernel(kind: u16, sequence: u32, port: u32, body: &[u8]) -> V
 
 /// Encodes an address and a port as the key of an nftables set: as in a packet, and each padded to
 /// four bytes.
-pub(crate) fn address_and_port(address: std::net::SocketAddr) -> Vec<u8> {
+pub(crate) fn encode_address_and_port(address: std::net::SocketAddr) -> Vec<u8> {
     let mut bytes = octets(address.ip());
     bytes.extend(address.port().to_be_bytes());
     bytes.extend([0; 2]);
@@ -292,7 +296,7 @@ mod tests {
             BTreeMap::from([(2, libc::ENOENT), (3, libc::ENODEV)])
         );
         assert_eq!(
-            reply.accepted().expect_err("refused").raw_os_error(),
+            reply.into_result().expect_err("refused").raw_os_error(),
             Some(libc::ENOENT)
         );
     }
@@ -309,7 +313,7 @@ mod tests {
             .concat(),
         );
         assert!(reply.is_acknowledged);
-        assert_eq!(reply.accepted().expect("accepted").concat(), b"one two ");
+        assert_eq!(reply.into_result().expect("accepted").concat(), b"one two ");
     }
 
     proptest! {

@@ -21,7 +21,7 @@ use rustix::net::netlink::NETFILTER;
 use strum::VariantArray;
 
 use super::attributes::{Attributes, NETFILTER_HEADER, attributes, message};
-use super::rule::{ANONYMOUS_MAP, AnonymousMap, Rule, jump_to, value};
+use super::rule::{ANONYMOUS_MAP, AnonymousMap, Rule, data_value_attribute, jump_to};
 use super::uapi::*;
 use super::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, Version, messages, octets, open_socket,
@@ -143,7 +143,7 @@ impl TableName {
     /// save `nft list ruleset` as such a file. So the name ends with a space, which nft(8) prints
     /// but does not read. The saved copy is another table then. Its owner is nft(8), so it ends at
     /// once.
-    pub(crate) fn spare(&self) -> Self {
+    pub(crate) fn spare_table_name(&self) -> Self {
         Self {
             text: format!("{}_spare ", self.text),
             is_spare: true,
@@ -152,7 +152,7 @@ impl TableName {
 
     /// The four bytes that identify this nftables table in the packets which the process sends to
     /// update the table's sets: the FNV-1a hash of family and name.
-    pub(crate) fn id(&self, family: Family) -> [u8; 4] {
+    pub(crate) fn hash_id(&self, family: Family) -> [u8; 4] {
         let bytes = std::iter::once(family as u8).chain(self.text.bytes());
         let step = |hash: u32, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
         bytes.fold(0x811c_9dc5, step).to_be_bytes()
@@ -244,13 +244,13 @@ impl Batch {
     /// Begins a batch that replaces an nftables table by an empty one, to which the caller adds
     /// chains and sets.
     pub(crate) fn replacement(family: Family, table: &TableName, comment: &str) -> Self {
-        Self::rewrite(family, table, comment).after_removal()
+        Self::rewrite_of_rules(family, table, comment).preceded_by_table_removal()
     }
 
     /// Begins a batch that removes the table's rules, but keeps its chains and sets for new rules.
     /// A packet then passes either the old rules or the new ones. During a
     /// [`replacement`](Self::replacement) it can miss both.
-    pub(crate) fn rewrite(family: Family, table: &TableName, comment: &str) -> Self {
+    pub(crate) fn rewrite_of_rules(family: Family, table: &TableName, comment: &str) -> Self {
         let mut batch = Self::new(family, table);
         // Always send the table's flags, even if they are 0, to clear a `dormant` flag that another
         // program may have set.
@@ -262,7 +262,7 @@ impl Batch {
         let flags = Attributes::new().number(NFTA_TABLE_FLAGS, flags);
         batch.add(
             Operation::AddTable,
-            &flags.bytes(NFTA_TABLE_USERDATA, &user_data(comment)),
+            &flags.bytes(NFTA_TABLE_USERDATA, &encode_comment(comment)),
         );
         batch.add(Operation::RemoveRules, &Attributes::new());
         batch
@@ -272,7 +272,7 @@ impl Batch {
     /// [`rewrite_of_rules`](Self::rewrite_of_rules) into a replacement of the whole table. The
     /// kernel refuses to rewrite a table with other chains or sets of the same names, which another
     /// version may have left.
-    pub(crate) fn after_removal(self) -> Self {
+    pub(crate) fn preceded_by_table_removal(self) -> Self {
         let mut batch = Self::removal(self.family, &self.table);
         batch.changes.extend(self.changes);
         batch
@@ -283,7 +283,7 @@ impl Batch {
     }
 
     /// Whether both batches differ at most in the elements of named sets.
-    pub(super) fn has_rules_of(&self, other: &Self) -> bool {
+    pub(super) fn has_same_rules_as(&self, other: &Self) -> bool {
         let [own, other] = [self, other].map(|batch| {
             batch
                 .changes
@@ -295,7 +295,7 @@ impl Batch {
 
     /// A batch with only those changes of this one that add or remove elements of named sets.
     /// `None` if there are none.
-    pub(super) fn renewal(&self) -> Option<Self> {
+    pub(super) fn set_element_changes(&self) -> Option<Self> {
         let mut batch = Self::new(self.family, &self.table);
         batch.changes.extend(
             self.changes
@@ -307,7 +307,7 @@ impl Batch {
     }
 
     /// Whether the batch writes all rules of its table.
-    pub(super) fn writes_rules(&self) -> bool {
+    pub(super) fn writes_all_rules(&self) -> bool {
         self.changes
             .iter()
             .any(|(operation, _)| *operation == Operation::RemoveRules)
@@ -324,7 +324,7 @@ impl Batch {
             let names = attributes(change.as_bytes(), NFTA_SET_ELEM_LIST_SET);
             for name in names.flat_map(str::from_utf8) {
                 let keys = sets.entry(name.trim_end_matches('\0')).or_default();
-                keys.extend(elements(change.as_bytes()).filter_map(key));
+                keys.extend(elements(change.as_bytes()).filter_map(element_key));
             }
         }
         sets
@@ -343,7 +343,7 @@ impl Batch {
 
     /// Adds a regular chain, which is reached only by jumps from other chains.
     pub(crate) fn add_chain(&mut self, name: &str, comment: &str) {
-        self.add(Operation::AddChain, &chain(name, comment));
+        self.add(Operation::AddChain, &chain_attributes(name, comment));
     }
 
     /// Adds a base chain, which the kernel calls at `hook`. `kind` is `filter` or `nat`.
@@ -354,7 +354,7 @@ impl Batch {
         hook: &Attributes,
         comment: &str,
     ) {
-        let chain = chain(name, comment)
+        let chain = chain_attributes(name, comment)
             .nested(NFTA_CHAIN_HOOK, hook)
             .name(NFTA_CHAIN_TYPE, kind);
         self.add(Operation::AddChain, &chain);
@@ -380,21 +380,22 @@ impl Batch {
     /// Adds a set, or a map if its elements have a value. Key and value are given by type and
     /// length. An existing one is emptied.
     pub(crate) fn add_set(&mut self, name: &str, key: (u32, u32), value: Option<(u32, u32)>) {
-        let set = set(name, 0, key, value).number(NFTA_SET_ID, self.next_set_number());
+        let set = set_attributes(name, 0, key, value).number(NFTA_SET_ID, self.next_set_number());
         self.add(Operation::AddSet, &set);
         self.empty_set(name);
     }
 
     /// Removes all elements of a set.
     pub(crate) fn empty_set(&mut self, name: &str) {
-        self.add(Operation::RemoveElements, &set_named(name));
+        self.add(Operation::RemoveElements, &set_name_attribute(name));
     }
 
     /// Adds a set that rules fill with elements that expire. An existing one keeps its elements.
     /// Without a `size`, rules can add 65,535 elements.
     pub(crate) fn add_dynamic_set(&mut self, name: &str, key: (u32, u32), size: Option<u32>) {
         let size = Attributes::new().number(NFTA_SET_DESC_SIZE, size.unwrap_or(0));
-        let set = set(name, NFT_SET_TIMEOUT | NFT_SET_EVAL, key, None).nested(NFTA_SET_DESC, &size);
+        let set = set_attributes(name, NFT_SET_TIMEOUT | NFT_SET_EVAL, key, None)
+            .nested(NFTA_SET_DESC, &size);
         self.add(
             Operation::AddSet,
             &set.number(NFTA_SET_ID, self.next_set_number()),
@@ -452,7 +453,7 @@ impl Batch {
         }
         let number = self.next_set_number();
         let size = Attributes::new().number(NFTA_SET_DESC_SIZE, elements.len() as u32);
-        let map = set(
+        let map = set_attributes(
             ANONYMOUS_MAP,
             NFT_SET_ANONYMOUS_CONSTANT,
             (kind, length),
@@ -466,7 +467,7 @@ impl Batch {
 
         self.change_elements(
             Operation::AddElements,
-            &set_named(ANONYMOUS_MAP).number(NFTA_SET_ELEM_LIST_SET_ID, number),
+            &set_name_attribute(ANONYMOUS_MAP).number(NFTA_SET_ELEM_LIST_SET_ID, number),
             elements,
         );
         AnonymousMap(number)
@@ -481,7 +482,7 @@ impl Batch {
         interfaces: impl Iterator<Item = (IpAddr, u32)>,
     ) -> AnonymousMap {
         let elements: Vec<_> = interfaces
-            .map(|(address, index)| pair(&octets(address), &index.to_ne_bytes()))
+            .map(|(address, index)| map_element(&octets(address), &index.to_ne_bytes()))
             .collect();
         let (kind, length) = version.address;
         self.add_anonymous_map(Key::Address(kind, length), (TYPE_INTEGER, 4), &elements)
@@ -495,14 +496,18 @@ impl Batch {
     ) {
         self.change_elements(
             Operation::AddElements,
-            &set_named(set),
+            &set_name_attribute(set),
             &Vec::from_iter(elements),
         );
     }
 
     /// Removes elements from a set. The kernel refuses that if one of them is missing.
     pub(crate) fn remove_elements(&mut self, set: &str, elements: &[Attributes]) {
-        self.change_elements(Operation::RemoveElements, &set_named(set), elements);
+        self.change_elements(
+            Operation::RemoveElements,
+            &set_name_attribute(set),
+            elements,
+        );
     }
 
     fn change_elements(&mut self, operation: Operation, set: &Attributes, elements: &[Attributes]) {
@@ -523,7 +528,7 @@ impl Batch {
             .name(NFTA_RULE_CHAIN, chain)
             .nested(NFTA_RULE_EXPRESSIONS, &rule.expressions);
         if let Some(comment) = rule.comment {
-            added = added.bytes(NFTA_RULE_USERDATA, &user_data(comment));
+            added = added.bytes(NFTA_RULE_USERDATA, &encode_comment(comment));
         }
         self.add(Operation::AddRule, &added);
     }
@@ -537,7 +542,7 @@ impl Batch {
 
     /// Encodes the batch as one netlink request.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        encode_together(std::slice::from_ref(self))
+        encode_as_one_transaction(std::slice::from_ref(self))
     }
 }
 
@@ -552,7 +557,7 @@ fn changes_elements((operation, change): &(Operation, Attributes)) -> bool {
 }
 
 /// Encodes the names of the interfaces to which a `netdev` base chain is attached.
-pub(crate) fn devices<'a>(names: impl IntoIterator<Item = &'a String>) -> Attributes {
+pub(crate) fn hook_device_list<'a>(names: impl IntoIterator<Item = &'a String>) -> Attributes {
     names.into_iter().fold(Attributes::new(), |all, name| {
         all.name(NFTA_DEVICE_NAME, name)
     })
@@ -560,8 +565,13 @@ pub(crate) fn devices<'a>(names: impl IntoIterator<Item = &'a String>) -> Attrib
 
 /// The description of a set, or of a map if its elements have a value. Key and value are given by
 /// type and length.
-fn set(name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) -> Attributes {
-    let set = Attributes::of(&[(NFTA_SET_KEY_TYPE, key.0), (NFTA_SET_KEY_LEN, key.1)])
+fn set_attributes(
+    name: &str,
+    flags: u32,
+    key: (u32, u32),
+    value: Option<(u32, u32)>,
+) -> Attributes {
+    let set = Attributes::from_numbers(&[(NFTA_SET_KEY_TYPE, key.0), (NFTA_SET_KEY_LEN, key.1)])
         .name(NFTA_SET_NAME, name);
     let Some((kind, length)) = value else {
         return set.number(NFTA_SET_FLAGS, flags);
@@ -572,24 +582,24 @@ fn set(name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) -> At
 }
 
 /// The attribute that names the set in a request that changes or dumps its elements.
-fn set_named(name: &str) -> Attributes {
+fn set_name_attribute(name: &str) -> Attributes {
     Attributes::new().name(NFTA_SET_ELEM_LIST_SET, name)
 }
 
-fn chain(name: &str, comment: &str) -> Attributes {
+fn chain_attributes(name: &str, comment: &str) -> Attributes {
     Attributes::new()
         .name(NFTA_CHAIN_NAME, name)
-        .bytes(NFTA_CHAIN_USERDATA, &user_data(comment))
+        .bytes(NFTA_CHAIN_USERDATA, &encode_comment(comment))
 }
 
 /// A comment as nft(8) stores it: the kind 0, the length, and the text with a final zero.
-fn user_data(comment: &str) -> Vec<u8> {
+fn encode_comment(comment: &str) -> Vec<u8> {
     [&[0, comment.len() as u8 + 1], comment.as_bytes(), &[0]].concat()
 }
 
 /// Batches of different families as one request, which the kernel carries out completely or not at
 /// all. That is faster than several requests. The kernel acknowledges only the last change.
-pub(crate) fn encode_together(batches: &[Batch]) -> Vec<u8> {
+pub(crate) fn encode_as_one_transaction(batches: &[Batch]) -> Vec<u8> {
     let border = |kind, sequence| {
         message(
             kind,
@@ -621,11 +631,11 @@ pub(crate) fn encode_together(batches: &[Batch]) -> Vec<u8> {
 
 /// Encodes an element of an nftables set with this key.
 pub(crate) fn element(key: &[u8]) -> Attributes {
-    Attributes::new().nested(NFTA_SET_ELEM_KEY, &value(key))
+    Attributes::new().nested(NFTA_SET_ELEM_KEY, &data_value_attribute(key))
 }
 
 /// A set element for a number that expires after `lifetime`.
-pub(crate) fn timed(number: u32, lifetime: Duration) -> Attributes {
+pub(crate) fn expiring_element(number: u32, lifetime: Duration) -> Attributes {
     // Use at least 1 ms: with a timeout of zero, the kernel would keep the element forever.
     element(&number.to_ne_bytes()).duration(
         NFTA_SET_ELEM_TIMEOUT,
@@ -634,12 +644,12 @@ pub(crate) fn timed(number: u32, lifetime: Duration) -> Attributes {
 }
 
 /// Encodes an element of an nftables map, with its key and its value.
-pub(crate) fn pair(key: &[u8], data: &[u8]) -> Attributes {
-    element(key).nested(NFTA_SET_ELEM_DATA, &value(data))
+pub(crate) fn map_element(key: &[u8], data: &[u8]) -> Attributes {
+    element(key).nested(NFTA_SET_ELEM_DATA, &data_value_attribute(data))
 }
 
 /// An element of a map of [`VERDICTS`] that jumps to a chain.
-pub(crate) fn jump_for(key: &[u8], chain: &str) -> Attributes {
+pub(crate) fn jump_map_element(key: &[u8], chain: &str) -> Attributes {
     element(key).nested(NFTA_SET_ELEM_DATA, &jump_to(chain))
 }
 
@@ -648,12 +658,12 @@ pub(crate) fn dump_elements(family: Family, table: &TableName, set: &str) -> Vec
     dump(
         NFT_MSG_GETSETELEM,
         family as u8,
-        &set_named(set).name(NFTA_TABLE_NAME, &table.text),
+        &set_name_attribute(set).name(NFTA_TABLE_NAME, &table.text),
     )
 }
 
 /// The requests for a table's own attributes, and for all its rules.
-pub(super) fn describe_table(family: Family, table: &TableName) -> [Vec<u8>; 2] {
+pub(super) fn table_and_rules_requests(family: Family, table: &TableName) -> [Vec<u8>; 2] {
     let name = Attributes::new().name(NFTA_TABLE_NAME, &table.text);
     let get_table = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETTABLE;
     [
@@ -686,16 +696,16 @@ fn dump(kind: u16, family: u8, what: &Attributes) -> Vec<u8> {
 }
 
 /// The keys in a part of the answer to [`dump_elements`].
-pub(crate) fn keys(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
-    elements(reply.get(NETFILTER_HEADER..).unwrap_or_default()).filter_map(key)
+pub(crate) fn parse_element_keys(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
+    elements(reply.get(NETFILTER_HEADER..).unwrap_or_default()).filter_map(element_key)
 }
 
 /// The keys in a part of the answer to [`dump_elements`], each with the time until it expires.
-pub(super) fn expirations(reply: &[u8]) -> impl Iterator<Item = (&[u8], Duration)> {
+pub(super) fn parse_element_expirations(reply: &[u8]) -> impl Iterator<Item = (&[u8], Duration)> {
     elements(reply.get(NETFILTER_HEADER..).unwrap_or_default()).filter_map(|element| {
         let expiration = attributes(element, NFTA_SET_ELEM_EXPIRATION).next()?;
         let milliseconds = u64::from_be_bytes(*expiration.first_chunk()?);
-        Some((key(element)?, Duration::from_millis(milliseconds)))
+        Some((element_key(element)?, Duration::from_millis(milliseconds)))
     })
 }
 
@@ -703,13 +713,13 @@ fn elements(set: &[u8]) -> impl Iterator<Item = &[u8]> {
     attributes(set, NFTA_SET_ELEM_LIST_ELEMENTS).flat_map(|list| attributes(list, NFTA_LIST_ELEM))
 }
 
-fn key(element: &[u8]) -> Option<&[u8]> {
+fn element_key(element: &[u8]) -> Option<&[u8]> {
     let key = attributes(element, NFTA_SET_ELEM_KEY).next()?;
     attributes(key, NFTA_DATA_VALUE).next()
 }
 
 /// Opens a netlink socket that receives an event for each change of the nftables ruleset.
-pub(crate) fn watch_changes() -> io::Result<OwnedFd> {
+pub(crate) fn open_nftables_event_socket() -> io::Result<OwnedFd> {
     open_socket(Some(NETFILTER), NFNLGRP_NFTABLES)
 }
 
@@ -722,7 +732,7 @@ pub(crate) struct WatchedTable<'a, K> {
 
 /// Reads all queued nftables events. Returns the keys of the `tables` that a socket other than
 /// `own_port` has changed, and whether events were lost.
-pub(crate) fn read_changes<K: Ord + Copy>(
+pub(crate) fn read_changes_by_others<K: Ord + Copy>(
     events: &OwnedFd,
     tables: &[WatchedTable<'_, K>],
     own_port: u32,
@@ -798,7 +808,7 @@ mod tests {
             .nested(3, &elements);
         let reply = [&Family::Netdev.header(), set.as_bytes()].concat();
         assert_eq!(
-            keys(&reply).collect::<Vec<_>>(),
+            parse_element_keys(&reply).collect::<Vec<_>>(),
             [[0, 0, 0, 7], [0, 0, 0, 8]]
         );
     }
@@ -838,7 +848,7 @@ mod tests {
     proptest! {
         #[test]
         fn random_packets_are_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = keys(&bytes).count();
+            let _ = parse_element_keys(&bytes).count();
             let _ = changed_families(&bytes, &TableName::of_instance(1), &[1]);
         }
     }

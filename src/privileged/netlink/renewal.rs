@@ -23,7 +23,7 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::nf_tables::{
     ARP_INPUT, Batch, Family, INGRESS, PREROUTING, TYPE_MARK, TableName, dump_elements,
-    expirations, timed,
+    expiring_element, parse_element_expirations,
 };
 use super::rule::{Header, Meta, Rule, interface_name};
 use super::uapi::NFTA_HOOK_DEV;
@@ -57,15 +57,17 @@ pub(crate) fn add_renewable_set(batch: &mut Batch, set: &str, lifetime: Duration
     };
     let comment = "chinthe renews a set with packets, because transactions disturb other programs";
     batch.add_base_chain(CHAIN, "filter", &hook, comment);
-    let packet = packet_for(batch);
+    let packet = match_renewal_packet(batch);
     // A delayed packet must not bring back an element that a transaction has removed.
     let existing = packet.clone().load_meta(Meta::Mark, 0).in_set(set);
-    let renewal = existing.load_meta(Meta::Mark, 0).renew_in(set, lifetime);
+    let renewal = existing
+        .load_meta(Meta::Mark, 0)
+        .add_or_renew_in_set(set, lifetime);
     batch.add_rules(CHAIN, &[renewal, packet.drop()]);
 }
 
 /// A rule that matches the packets that a [`Renewer`] sends to the table of `batch`.
-fn packet_for(batch: &Batch) -> Rule {
+fn match_renewal_packet(batch: &Batch) -> Rule {
     let to = |rule: Rule, address| {
         let offset = Version::of(address).destination_offset;
         rule.protocol_is(renewal::PROTOCOL)
@@ -75,23 +77,29 @@ fn packet_for(batch: &Batch) -> Rule {
     let rule = match batch.family {
         Family::Netdev => rule.meta_is(Meta::EtherType, &(libc::ETH_P_ARP as u16).to_be_bytes()),
         Family::Arp => rule,
-        Family::Inet => to(Version::IPV4.packet(), Ipv4Addr::LOCALHOST.into()),
+        Family::Inet => to(
+            Version::IPV4.match_inet_packet(),
+            Ipv4Addr::LOCALHOST.into(),
+        ),
         Family::Ipv4 => to(rule, Ipv4Addr::LOCALHOST.into()),
         Family::Ipv6 => to(rule, Ipv6Addr::LOCALHOST.into()),
     };
     let local = rule.meta_is(Meta::InputInterface, &interface_name("lo"));
-    let id = batch.table.id(batch.family);
+    let id = batch.table.hash_id(batch.family);
     local.bytes_are(Header::Network, renewal::TABLE_OFFSET, &id)
 }
 
 /// Lets the base chains that are added afterwards apply only for `lifetime` after the last renewal.
 /// So the table has no effect some seconds after its process has died or begun to hang.
-pub(crate) fn limit_lifetime(batch: &mut Batch, lifetime: Duration) {
+pub(crate) fn expire_rules_unless_renewed(batch: &mut Batch, lifetime: Duration) {
     add_renewable_set(batch, ALIVE, lifetime);
     batch.empty_set(ALIVE);
-    batch.add_elements(ALIVE, [timed(ALIVE_KEY, lifetime)]);
-    let expired = Rule::new().load_key(ALIVE_KEY).not_in_set(ALIVE).accept();
-    batch.first_rule = Some(expired.because("chinthe no longer renews this table"));
+    batch.add_elements(ALIVE, [expiring_element(ALIVE_KEY, lifetime)]);
+    let expired = Rule::new()
+        .load_constant_key(ALIVE_KEY)
+        .not_in_set(ALIVE)
+        .accept();
+    batch.first_rule = Some(expired.with_comment("chinthe no longer renews this table"));
     batch.lifetime = Some(lifetime);
 }
 
@@ -131,25 +139,33 @@ impl Renewer {
             name: ALIVE,
             lifetime,
         };
-        self.renew(kernel, &set, &[ALIVE_KEY])
+        self.renew_set_elements(kernel, &set, &[ALIVE_KEY])
     }
 
     /// Renews the elements `keys` of an nftables set, by sending one packet for each. Returns false
     /// if one of them is missing afterwards, or lacks more than [`RULE_RENEWAL_TOLERANCE`] of its
     /// lifetime. `kernel` is a netfilter socket.
-    pub(crate) fn renew(&self, kernel: &OwnedFd, set: &RenewableSet<'_>, keys: &[u32]) -> bool {
-        let id = set.table.id(set.family);
+    pub(crate) fn renew_set_elements(
+        &self,
+        kernel: &OwnedFd,
+        set: &RenewableSet<'_>,
+        keys: &[u32],
+    ) -> bool {
+        let id = set.table.hash_id(set.family);
         let (ethertype, packet) = match set.family {
             Family::Netdev | Family::Arp => (libc::ETH_P_ARP, renewal::arp(id)),
             Family::Inet | Family::Ipv4 => (libc::ETH_P_IP, renewal::ipv4(id)),
             Family::Ipv6 => (libc::ETH_P_IPV6, renewal::ipv6(id)),
         };
         for &key in keys {
-            self.send(ethertype as u16, key, &packet);
+            self.send_renewal_packet(ethertype as u16, key, &packet);
         }
         let dump = dump_elements(set.family, set.table, set.name);
         let reply = request(kernel, &dump).unwrap_or_default();
-        let elements = reply.content.iter().flat_map(|part| expirations(part));
+        let elements = reply
+            .content
+            .iter()
+            .flat_map(|part| parse_element_expirations(part));
         let fresh = elements.filter(|(_, rest)| *rest + RULE_RENEWAL_TOLERANCE >= set.lifetime);
         let fresh: BTreeSet<&[u8]> = fresh.map(|(key, _)| key).collect();
         keys.iter()
@@ -158,7 +174,7 @@ impl Renewer {
 
     /// Sends a packet through the loopback interface that renews the nftables set element with the
     /// key `mark`. Ignores errors, because the caller reads the set afterwards.
-    fn send(&self, ethertype: u16, mark: u32, packet: &[u8]) {
+    fn send_renewal_packet(&self, ethertype: u16, mark: u32, packet: &[u8]) {
         let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(socket) = &*socket
             && let Ok(loopback) = link_address(LOOPBACK, ethertype, Mac::default())

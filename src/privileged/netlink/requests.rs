@@ -13,7 +13,7 @@ use rustix::net::Protocol;
 use tokio::sync::oneshot;
 
 use crate::clock;
-use crate::netlink::{Reply, open_socket, port, request};
+use crate::netlink::{Reply, netlink_port_id, open_socket, request};
 
 /// How many netlink requests can wait in the queue of the thread that sends them.
 const QUEUE: usize = 1024;
@@ -44,7 +44,7 @@ impl Requests {
 
     fn start_thread(name: &str, protocol: Option<Protocol>) -> io::Result<(SyncSender<Job>, u32)> {
         let socket = open_socket(protocol, 0)?;
-        let port = port(&socket)?;
+        let port = netlink_port_id(&socket)?;
         let (queue, jobs) = sync_channel::<Job>(QUEUE);
         std::thread::Builder::new()
             .name(name.into())
@@ -60,7 +60,7 @@ impl Requests {
     }
 
     /// Why the netlink request thread could not start; `None` if it runs.
-    pub(crate) fn error(&self) -> Option<io::Error> {
+    pub(crate) fn start_error(&self) -> Option<io::Error> {
         self.thread
             .as_ref()
             .err()
@@ -69,18 +69,18 @@ impl Requests {
 
     /// The netlink port id of the thread's socket. Events carry it, so the guard can ignore its own
     /// changes.
-    pub(crate) fn port(&self) -> u32 {
+    pub(crate) fn netlink_port_id(&self) -> u32 {
         self.thread.as_ref().map_or(0, |(_, port)| *port)
     }
 
     /// Queues a netlink request. It has to ask for an acknowledgement or a dump, or the reply is an
     /// error.
     pub(crate) fn send(&self, bytes: Vec<u8>) -> PendingReply {
-        self.run(move |socket| request(socket, &bytes))
+        self.run_on_thread(move |socket| request(socket, &bytes))
     }
 
     /// Runs `job` on the thread, after the earlier requests.
-    pub(crate) fn run<T: Send + 'static>(
+    pub(crate) fn run_on_thread<T: Send + 'static>(
         &self,
         job: impl FnOnce(&OwnedFd) -> io::Result<T> + Send + 'static,
     ) -> PendingReply<T> {
@@ -89,7 +89,7 @@ impl Requests {
             // If the queue is full, the job is dropped, and `pending` reports that. The job ignores
             // a closed reply channel, because some callers don't wait for the reply.
             let _ = queue.try_send(Box::new(move |socket| drop(reply.send(job(socket)))));
-        } else if let Some(error) = self.error() {
+        } else if let Some(error) = self.start_error() {
             let _ = reply.send(Err(error));
         }
         PendingReply(pending)
@@ -99,32 +99,34 @@ impl Requests {
 impl<T> PendingReply<T> {
     /// Blocks until the kernel's reply has arrived. It is for a process that has no tokio runtime.
     pub(crate) fn wait_blocking(self) -> io::Result<T> {
-        self.0.blocking_recv().unwrap_or_else(|_| Err(not_sent()))
+        self.0
+            .blocking_recv()
+            .unwrap_or_else(|_| Err(queue_full_error()))
     }
 
     pub(crate) async fn wait(self) -> io::Result<T> {
-        self.0.await.unwrap_or_else(|_| Err(not_sent()))
+        self.0.await.unwrap_or_else(|_| Err(queue_full_error()))
     }
 }
 
 impl PendingReply {
     /// The messages that the request asked for, or the first error. `None` until the kernel has
     /// finished.
-    pub(crate) fn take(&mut self) -> Option<io::Result<Vec<Vec<u8>>>> {
+    pub(crate) fn take_if_ready(&mut self) -> Option<io::Result<Vec<Vec<u8>>>> {
         match self.0.try_recv() {
-            Ok(reply) => Some(reply.and_then(Reply::accepted)),
+            Ok(reply) => Some(reply.and_then(Reply::into_result)),
             Err(oneshot::error::TryRecvError::Empty) => None,
-            Err(oneshot::error::TryRecvError::Closed) => Some(Err(not_sent())),
+            Err(oneshot::error::TryRecvError::Closed) => Some(Err(queue_full_error())),
         }
     }
 }
 
-fn not_sent() -> io::Error {
+fn queue_full_error() -> io::Error {
     io::Error::other("too many requests wait for the kernel")
 }
 
 /// Waits for the result of a task, and then forgets the task. Never returns if there is none.
-pub(crate) async fn task_result<T>(task: &mut Option<tokio::task::JoinHandle<T>>) -> T {
+pub(crate) async fn await_optional_task<T>(task: &mut Option<tokio::task::JoinHandle<T>>) -> T {
     let Some(running) = task else {
         return std::future::pending().await;
     };

@@ -182,13 +182,13 @@ impl Rule {
             (NFTA_META_KEY, what as u32),
             (NFTA_META_DREG, NFT_REG32_00 + register),
         ];
-        self.expression("meta", &Attributes::of(&load))
+        self.expression("meta", &Attributes::from_numbers(&load))
     }
 
     /// Sets the bit [`UNKNOWN_CONNECTION`] in the packet's mark: the packet continues a forwarded
     /// connection for which this node has no conntrack entry.
-    pub(crate) fn mark_as_unknown(self) -> Self {
-        let store = Attributes::of(&[
+    pub(crate) fn mark_as_unknown_connection(self) -> Self {
+        let store = Attributes::from_numbers(&[
             (NFTA_META_KEY, Meta::Mark as u32),
             (NFTA_META_SREG, NFT_REG32_00),
         ]);
@@ -199,7 +199,7 @@ impl Rule {
 
     /// Continues if the packet's mark has the bit [`UNKNOWN_CONNECTION`]: it continues a forwarded
     /// connection for which this node has no conntrack entry.
-    pub(crate) fn only_if_unknown(self) -> Self {
+    pub(crate) fn only_marked_unknown_connection(self) -> Self {
         self.load_meta(Meta::Mark, 0)
             .has_any(&UNKNOWN_CONNECTION.to_ne_bytes())
     }
@@ -267,7 +267,7 @@ impl Rule {
     /// one. The expression `tproxy` looks for the connection first, and then for a listener at
     /// `unused_port` instead of the packet's port. `family` is that of [`Meta::Family`].
     pub(crate) fn only_to_transparent_connection(self, family: u32, unused_port: u16) -> Self {
-        let lookup = Attributes::of(&[
+        let lookup = Attributes::from_numbers(&[
             (NFTA_TPROXY_FAMILY, family),
             (NFTA_TPROXY_REG_PORT, NFT_REG32_00),
         ]);
@@ -278,7 +278,7 @@ impl Rule {
 
     /// Gives the packet to its connection, or else to the listener at `address`, if that socket has
     /// `IP_TRANSPARENT`. The packet stays as it is.
-    pub(crate) fn deliver_to(self, address: SocketAddr) -> Self {
+    pub(crate) fn tproxy_to(self, address: SocketAddr) -> Self {
         // Put the port into register 4, because an IPv6 address takes the registers 0 to 3.
         let port = 4;
         let family = Version::of(address.ip()).family.into();
@@ -310,7 +310,8 @@ impl Rule {
     }
 
     fn load_socket(self, key: u32) -> Self {
-        let load = Attributes::of(&[(NFTA_SOCKET_KEY, key), (NFTA_SOCKET_DREG, NFT_REG32_00)]);
+        let load =
+            Attributes::from_numbers(&[(NFTA_SOCKET_KEY, key), (NFTA_SOCKET_DREG, NFT_REG32_00)]);
         self.expression("socket", &load)
     }
 
@@ -332,7 +333,7 @@ impl Rule {
 
     /// Continues if the packet is TCP with the flag ACK or RST, which all packets of a connection
     /// have except the first SYN.
-    pub(crate) fn only_after_syn(self) -> Self {
+    pub(crate) fn only_tcp_with_ack_or_rst(self) -> Self {
         self.only_tcp().load_tcp_flags().has_any(&ACK_OR_RST)
     }
 
@@ -367,7 +368,7 @@ impl Rule {
 
     /// Lowers the maximum segment size that a TCP packet announces.
     pub(crate) fn limit_segment_size(self, size: u16) -> Self {
-        let option = Attributes::of(&[
+        let option = Attributes::from_numbers(&[
             (NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT),
             (NFTA_EXTHDR_SREG, NFT_REG32_00),
         ])
@@ -380,7 +381,7 @@ impl Rule {
 
     /// Replaces `length` loaded bytes by their hash, a number below `count`.
     pub(crate) fn hash(self, length: u32, count: u32, seed: u32) -> Self {
-        let registers = Attributes::of(&[
+        let registers = Attributes::from_numbers(&[
             (NFTA_HASH_SREG, NFT_REG32_00),
             (NFTA_HASH_DREG, NFT_REG32_00),
         ]);
@@ -389,11 +390,11 @@ impl Rule {
             (NFTA_HASH_MODULUS, count),
             (NFTA_HASH_SEED, seed),
         ];
-        self.expression("hash", &registers.append(&Attributes::of(&hash)))
+        self.expression("hash", &registers.append(&Attributes::from_numbers(&hash)))
     }
 
     /// Sends the frame out of the interface whose index is loaded.
-    pub(crate) fn send_out(self) -> Self {
+    pub(crate) fn send_out_of_loaded_interface(self) -> Self {
         self.expression(
             "fwd",
             &Attributes::new().number(NFTA_FWD_SREG_DEV, NFT_REG32_00),
@@ -407,11 +408,11 @@ impl Rule {
             (NFTA_DUP_SREG_ADDR, NFT_REG32_00),
             (NFTA_DUP_SREG_DEV, NFT_REG32_00 + interface),
         ];
-        self.expression("dup", &Attributes::of(&next_hop))
+        self.expression("dup", &Attributes::from_numbers(&next_hop))
     }
 
     /// Sends a copy of the packet, with the same addresses, along the route to the loaded address.
-    pub(crate) fn dup_towards(self) -> Self {
+    pub(crate) fn dup_towards_loaded_address(self) -> Self {
         self.expression(
             "dup",
             &Attributes::new().number(NFTA_DUP_SREG_ADDR, NFT_REG32_00),
@@ -420,7 +421,7 @@ impl Rule {
 
     /// Copies a property of the conntrack entry into the registers from number `register` on.
     pub(crate) fn load_ct(self, what: Ct, register: u32) -> Self {
-        let load = Attributes::of(&[
+        let load = Attributes::from_numbers(&[
             (NFTA_CT_DREG, NFT_REG32_00 + register),
             (NFTA_CT_KEY, what as u32),
         ]);
@@ -453,18 +454,18 @@ impl Rule {
 
     /// Continues if the loaded value is below `first` or above `last`.
     pub(crate) fn outside(self, first: &[u8], last: &[u8]) -> Self {
-        let range = Attributes::of(&[
+        let range = Attributes::from_numbers(&[
             (NFTA_RANGE_SREG, NFT_REG32_00),
             (NFTA_RANGE_OP, NFT_CMP_NEQ),
         ])
-        .nested(NFTA_RANGE_FROM_DATA, &value(first))
-        .nested(NFTA_RANGE_TO_DATA, &value(last));
+        .nested(NFTA_RANGE_FROM_DATA, &data_value_attribute(first))
+        .nested(NFTA_RANGE_TO_DATA, &data_value_attribute(last));
         self.expression("range", &range)
     }
 
     /// Continues if at least one bit of the mask is set in the loaded value.
     pub(crate) fn has_any(self, mask: &[u8]) -> Self {
-        self.masked(mask, NFT_CMP_NEQ)
+        self.compare_masked_with_zero(mask, NFT_CMP_NEQ)
     }
 
     /// Continues if the loaded bytes have all bits of `mask`.
@@ -474,10 +475,10 @@ impl Rule {
 
     /// Continues if no bit of the mask is set in the loaded value.
     pub(crate) fn has_none(self, mask: &[u8]) -> Self {
-        self.masked(mask, NFT_CMP_EQ)
+        self.compare_masked_with_zero(mask, NFT_CMP_EQ)
     }
 
-    fn masked(self, mask: &[u8], comparison: u32) -> Self {
+    fn compare_masked_with_zero(self, mask: &[u8], comparison: u32) -> Self {
         let zeros = vec![0; mask.len()];
         self.change_bits(mask, &zeros)
             .compare_with(comparison, &zeros)
@@ -485,23 +486,23 @@ impl Rule {
 
     /// Replaces the loaded value by `(value & mask) ^ flip`.
     fn change_bits(self, mask: &[u8], flip: &[u8]) -> Self {
-        let change = Attributes::of(&[
+        let change = Attributes::from_numbers(&[
             (NFTA_BITWISE_SREG, NFT_REG32_00),
             (NFTA_BITWISE_DREG, NFT_REG32_00),
         ])
         .number(NFTA_BITWISE_LEN, mask.len() as u32)
-        .nested(NFTA_BITWISE_MASK, &value(mask))
-        .nested(NFTA_BITWISE_XOR, &value(flip));
+        .nested(NFTA_BITWISE_MASK, &data_value_attribute(mask))
+        .nested(NFTA_BITWISE_XOR, &data_value_attribute(flip));
         self.expression("bitwise", &change)
     }
 
     /// Sets these bits in the conntrack mark of the packet's connection.
-    pub(crate) fn mark(self, bits: u32) -> Self {
+    pub(crate) fn set_ct_mark_bits(self, bits: u32) -> Self {
         self.load_ct(Ct::Mark, 0).set_bits(bits).set_ct(Ct::Mark)
     }
 
     /// Clears these bits in the conntrack mark of the packet's connection.
-    pub(crate) fn unmark(self, bits: u32) -> Self {
+    pub(crate) fn clear_ct_mark_bits(self, bits: u32) -> Self {
         self.load_ct(Ct::Mark, 0)
             .change_bits(&(!bits).to_ne_bytes(), &[0; 4])
             .set_ct(Ct::Mark)
@@ -521,7 +522,7 @@ impl Rule {
     fn set_ct(self, what: Ct) -> Self {
         self.expression(
             "ct",
-            &Attributes::of(&[(NFTA_CT_KEY, what as u32), (NFTA_CT_SREG, NFT_REG32_00)]),
+            &Attributes::from_numbers(&[(NFTA_CT_KEY, what as u32), (NFTA_CT_SREG, NFT_REG32_00)]),
         )
     }
 
@@ -532,12 +533,12 @@ impl Rule {
     }
 
     /// Loads a round-robin counter: 0, 1, … `count` - 1, and then 0 again.
-    pub(crate) fn load_next(self, count: u32) -> Self {
+    pub(crate) fn load_round_robin_counter(self, count: u32) -> Self {
         self.load_counter(0, count)
     }
 
     fn load_counter(self, first: u32, count: u32) -> Self {
-        let counter = Attributes::of(&[
+        let counter = Attributes::from_numbers(&[
             (NFTA_NG_DREG, NFT_REG32_00),
             (NFTA_NG_TYPE, NFT_NG_INCREMENTAL),
         ]);
@@ -551,30 +552,30 @@ impl Rule {
 
     /// Continues if the packet is for one of this machine's own addresses.
     pub(crate) fn only_to_this_host(self) -> Self {
-        self.load_route(NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR)
+        self.load_fib_result(NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR)
             .compare(&RTN_LOCAL.to_ne_bytes())
     }
 
     /// Continues if the packet is for none of this machine's own addresses.
     pub(crate) fn only_to_another_host(self) -> Self {
-        self.load_route(NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR)
+        self.load_fib_result(NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR)
             .differs_from(&RTN_LOCAL.to_ne_bytes())
     }
 
     /// Continues if no route to the packet's source leads through its input interface (RFC 3704
     /// section 2.2).
     pub(crate) fn only_without_reverse_path(self) -> Self {
-        self.load_route(NFT_FIB_RESULT_OIF, NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF)
+        self.load_fib_result(NFT_FIB_RESULT_OIF, NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF)
             .compare(&[0; 4])
     }
 
-    fn load_route(self, result: u32, flags: u32) -> Self {
+    fn load_fib_result(self, result: u32, flags: u32) -> Self {
         let load = [
             (NFTA_FIB_RESULT, result),
             (NFTA_FIB_FLAGS, flags),
             (NFTA_FIB_DREG, NFT_REG32_00),
         ];
-        self.expression("fib", &Attributes::of(&load))
+        self.expression("fib", &Attributes::from_numbers(&load))
     }
 
     /// Applies SNAT to the loaded address. The source port is kept if it is free and at least
@@ -602,7 +603,7 @@ impl Rule {
 
     /// Applies DNAT to the loaded address, and to the port in the register after it.
     pub(crate) fn dnat(self, version: Version) -> Self {
-        let port = NFT_REG32_00 + version.next_register();
+        let port = NFT_REG32_00 + version.register_after_address();
         self.expression(
             "nat",
             &nat(NFT_NAT_DNAT, version).number(NFTA_NAT_REG_PROTO_MIN, port),
@@ -610,15 +611,15 @@ impl Rule {
     }
 
     /// DNAT to the packet's own destination. Later NAT chains then leave the connection alone.
-    pub(crate) fn keep_destination(self, version: Version) -> Self {
+    pub(crate) fn dnat_to_same_destination(self, version: Version) -> Self {
         version
-            .destination(self)
+            .load_destination(self)
             .expression("nat", &nat(NFT_NAT_DNAT, version))
     }
 
     /// Loads a constant `number` as the key for a set of the type `mark`. nft(8) has no syntax for
     /// a constant key, so this loads the packet's mark and overwrites all its bits in the register.
-    pub(crate) fn load_key(self, number: u32) -> Self {
+    pub(crate) fn load_constant_key(self, number: u32) -> Self {
         self.load_meta(Meta::Mark, 0)
             .change_bits(&[0; 4], &number.to_ne_bytes())
     }
@@ -629,19 +630,19 @@ impl Rule {
     }
 
     fn load_bytes_at(self, bytes: &[u8], register: u32) -> Self {
-        self.immediate(NFT_REG32_00 + register, &value(bytes))
+        self.immediate(NFT_REG32_00 + register, &data_value_attribute(bytes))
     }
 
     /// Continues if the loaded value is in a map, and loads what the map has for it.
     pub(crate) fn look_up(self, map: &str) -> Self {
-        self.search(named_set(map), NFT_REG32_00, NFT_REG32_00)
+        self.lookup_expression(named_set(map), NFT_REG32_00, NFT_REG32_00)
     }
 
     /// Looks the registers from number `register` on up in a map that is a part of this rule, and
     /// loads the result there.
     pub(crate) fn look_up_in(self, map: AnonymousMap, register: u32) -> Self {
         let register = NFT_REG32_00 + register;
-        self.search(
+        self.lookup_expression(
             named_set(ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0),
             register,
             register,
@@ -649,21 +650,21 @@ impl Rule {
     }
 
     /// Follows the verdict that a map has for the loaded value, if there is one.
-    pub(crate) fn verdict_of(self, map: &str) -> Self {
-        self.search(named_set(map), NFT_REG32_00, NFT_REG_VERDICT)
+    pub(crate) fn apply_verdict_map(self, map: &str) -> Self {
+        self.lookup_expression(named_set(map), NFT_REG32_00, NFT_REG_VERDICT)
     }
 
     /// Follows the verdict for the loaded value in a map that is a part of this rule, if there is
     /// one.
-    pub(crate) fn verdict_in(self, map: AnonymousMap) -> Self {
-        self.search(
+    pub(crate) fn apply_anonymous_verdict_map(self, map: AnonymousMap) -> Self {
+        self.lookup_expression(
             named_set(ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0),
             NFT_REG32_00,
             NFT_REG_VERDICT,
         )
     }
 
-    fn search(self, map: Attributes, key: u32, result: u32) -> Self {
+    fn lookup_expression(self, map: Attributes, key: u32, result: u32) -> Self {
         self.expression(
             "lookup",
             &map.number(NFTA_LOOKUP_SREG, key)
@@ -689,7 +690,7 @@ impl Rule {
     }
 
     /// Adds the loaded value to a set, or resets its remaining lifetime to `lifetime`.
-    pub(crate) fn renew_in(self, set: &str, lifetime: Duration) -> Self {
+    pub(crate) fn add_or_renew_in_set(self, set: &str, lifetime: Duration) -> Self {
         let update = Attributes::new()
             .name(NFTA_DYNSET_SET_NAME, set)
             .number(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE)
@@ -712,14 +713,14 @@ impl Rule {
     pub(crate) fn reject(self) -> Self {
         self.expression(
             "reject",
-            &Attributes::of(&[(NFTA_REJECT_TYPE, NFT_REJECT_TCP_RST)]),
+            &Attributes::from_numbers(&[(NFTA_REJECT_TYPE, NFT_REJECT_TCP_RST)]),
         )
     }
 
     /// Drops a packet, and replies with "port unreachable" (RFC 792, RFC 4443 section 3.1).
     pub(crate) fn reject_by_icmp(self, version: Version) -> Self {
         let code = if version.is_ipv4() { 3 } else { 4 };
-        let reject = Attributes::of(&[(NFTA_REJECT_TYPE, NFT_REJECT_ICMP_UNREACH)]);
+        let reject = Attributes::from_numbers(&[(NFTA_REJECT_TYPE, NFT_REJECT_ICMP_UNREACH)]);
         self.expression("reject", &reject.bytes(NFTA_REJECT_ICMP_CODE, &[code]))
     }
 
@@ -729,7 +730,7 @@ impl Rule {
 
     /// Adds a comment to a rule that would surprise an operator. nft(8) lists it, and can read back
     /// at most 127 bytes.
-    pub(crate) fn because(self, comment: &'static str) -> Self {
+    pub(crate) fn with_comment(self, comment: &'static str) -> Self {
         Self {
             comment: Some(comment),
             ..self
@@ -748,8 +749,12 @@ impl Rule {
     }
 
     fn compare_with(self, comparison: u32, bytes: &[u8]) -> Self {
-        let compare = Attributes::of(&[(NFTA_CMP_SREG, NFT_REG32_00), (NFTA_CMP_OP, comparison)]);
-        self.expression("cmp", &compare.nested(NFTA_CMP_DATA, &value(bytes)))
+        let compare =
+            Attributes::from_numbers(&[(NFTA_CMP_SREG, NFT_REG32_00), (NFTA_CMP_OP, comparison)]);
+        self.expression(
+            "cmp",
+            &compare.nested(NFTA_CMP_DATA, &data_value_attribute(bytes)),
+        )
     }
 
     fn expression(self, name: &str, data: &Attributes) -> Self {
@@ -766,7 +771,7 @@ impl Rule {
 /// The attributes of an nftables `payload` expression that select `length` bytes at `offset` in
 /// `header`.
 fn payload(header: Header, offset: u32, length: u32) -> Attributes {
-    let position = Attributes::of(&[
+    let position = Attributes::from_numbers(&[
         (NFTA_PAYLOAD_BASE, header as u32),
         (NFTA_PAYLOAD_OFFSET, offset),
     ]);
@@ -776,7 +781,7 @@ fn payload(header: Header, offset: u32, length: u32) -> Attributes {
 /// The attributes of an nftables `nat` expression that translates to the address in the first
 /// register. `kind` selects SNAT or DNAT.
 fn nat(kind: u32, version: Version) -> Attributes {
-    let nat = Attributes::of(&[
+    let nat = Attributes::from_numbers(&[
         (NFTA_NAT_TYPE, kind),
         (NFTA_NAT_FAMILY, version.family.into()),
     ]);
@@ -788,7 +793,7 @@ fn named_set(name: &str) -> Attributes {
 }
 
 /// Encodes `bytes` as a constant for an nftables rule or set.
-pub(super) fn value(bytes: &[u8]) -> Attributes {
+pub(super) fn data_value_attribute(bytes: &[u8]) -> Attributes {
     Attributes::new().bytes(NFTA_DATA_VALUE, bytes)
 }
 

@@ -71,59 +71,59 @@ impl Version {
         }
     }
 
-    pub(crate) fn has(self, address: IpAddr) -> bool {
+    pub(crate) fn is_version_of(self, address: IpAddr) -> bool {
         address.is_ipv4() == self.is_ipv4()
     }
 
     /// `name` with the suffix 4 or 6, for a set or a chain in a table that has both IP versions.
-    pub(crate) fn named(self, name: &str) -> String {
+    pub(crate) fn name_with_version_suffix(self, name: &str) -> String {
         format!("{name}{}", if self.is_ipv4() { 4 } else { 6 })
     }
 
     /// The addresses of this version as elements of a set.
-    pub(crate) fn elements(
+    pub(crate) fn address_set_elements(
         self,
         addresses: impl Iterator<Item = IpAddr>,
     ) -> impl Iterator<Item = Attributes> {
         addresses
-            .filter(move |address| self.has(*address))
+            .filter(move |address| self.is_version_of(*address))
             .map(|address| element(&octets(address)))
     }
 
     /// The nftables type and the length of an address with a port. nft(8) encodes a concatenation
     /// of types with six bits for each part.
-    pub(crate) fn with_port(self) -> (u32, u32) {
+    pub(crate) fn address_and_port_key_type(self) -> (u32, u32) {
         (self.address.0 << 6 | TYPE_PORT, self.address.1 + 4)
     }
 
     /// The nftables type and the length of a connection's key: two addresses with their ports.
-    pub(crate) fn connection(self) -> (u32, u32) {
-        let (kind, length) = self.with_port();
+    pub(crate) fn connection_key_type(self) -> (u32, u32) {
+        let (kind, length) = self.address_and_port_key_type();
         (kind << 12 | kind, 2 * length)
     }
 
     /// The number of the first free register after an address was loaded into register 0.
-    pub(crate) fn next_register(self) -> u32 {
+    pub(crate) fn register_after_address(self) -> u32 {
         self.address.1 / 4
     }
 
     /// A rule that matches packets of this IP version, in a table of the family `inet`.
-    pub(crate) fn packet(self) -> Rule {
+    pub(crate) fn match_inet_packet(self) -> Rule {
         Rule::new().meta_is(Meta::Family, &[self.family])
     }
 
     /// A rule that matches packets of this IP version, in a table of the family `netdev`.
-    pub(crate) fn netdev_packet(self) -> Rule {
+    pub(crate) fn match_netdev_packet(self) -> Rule {
         Rule::new().meta_is(Meta::EtherType, &self.ether_type)
     }
 
     /// Extends `rule` to load the packet's source address into the first registers.
-    pub(crate) fn source(self, rule: Rule) -> Rule {
+    pub(crate) fn load_source(self, rule: Rule) -> Rule {
         rule.load(Header::Network, self.source_offset, self.address.1, 0)
     }
 
     /// Extends `rule` to load the packet's destination address into the first registers.
-    pub(crate) fn destination(self, rule: Rule) -> Rule {
+    pub(crate) fn load_destination(self, rule: Rule) -> Rule {
         rule.load(Header::Network, self.destination_offset, self.address.1, 0)
     }
 
@@ -137,31 +137,44 @@ impl Version {
     }
 
     /// Loads the source address and port into the registers from number `register` on.
-    pub(crate) fn source_and_port(self, rule: Rule, register: u32) -> Rule {
+    pub(crate) fn load_source_and_port(self, rule: Rule, register: u32) -> Rule {
         rule.load(
             Header::Network,
             self.source_offset,
             self.address.1,
             register,
         )
-        .load(Header::Transport, 0, 2, register + self.next_register())
+        .load(
+            Header::Transport,
+            0,
+            2,
+            register + self.register_after_address(),
+        )
     }
 
     /// Loads the destination address and port into the registers from number `register` on.
-    pub(crate) fn destination_and_port(self, rule: Rule, register: u32) -> Rule {
+    pub(crate) fn load_destination_and_port(self, rule: Rule, register: u32) -> Rule {
         rule.load(
             Header::Network,
             self.destination_offset,
             self.address.1,
             register,
         )
-        .load(Header::Transport, 2, 2, register + self.next_register())
+        .load(
+            Header::Transport,
+            2,
+            2,
+            register + self.register_after_address(),
+        )
     }
 
     /// Extends `rule` to load the packet's source and then its destination, each with its port, as
     /// a set key of the type [`connection_key_type`](Self::connection_key_type).
     pub(crate) fn load_connection(self, rule: Rule) -> Rule {
-        self.destination_and_port(self.source_and_port(rule, 0), self.next_register() + 1)
+        self.load_destination_and_port(
+            self.load_source_and_port(rule, 0),
+            self.register_after_address() + 1,
+        )
     }
 
     /// Continues if the packet has this number of bytes behind an IP header without options.
@@ -172,7 +185,7 @@ impl Version {
     }
 
     /// Extends `rule` to load the packet's TTL or hop limit into the first register.
-    pub(crate) fn ttl(self, rule: Rule) -> Rule {
+    pub(crate) fn load_ttl(self, rule: Rule) -> Rule {
         rule.load(Header::Network, self.ttl_offset, 1, 0)
     }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::{cycle, hash};
-use crate::counters::streak::Streaks;
+use crate::counters::streak::UnansweredStreaks;
 use crate::limits::load::{BackendPermit, TargetLoad};
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
@@ -50,7 +50,7 @@ pub(crate) struct PoolTable {
     has_limits: bool,
     /// A later table has a higher version.
     pub(crate) version: u64,
-    pub(crate) streaks: Streaks,
+    pub(crate) unanswered_streaks: UnansweredStreaks,
 }
 
 #[derive(Debug, Default)]
@@ -114,14 +114,18 @@ impl Demand {
 }
 
 impl PoolTable {
-    pub(crate) fn new(pools: Vec<BalancedPool>, unanswered: Streaks, version: u64) -> Self {
+    pub(crate) fn new(
+        pools: Vec<BalancedPool>,
+        unanswered: UnansweredStreaks,
+        version: u64,
+    ) -> Self {
         let mut targets = pools.iter().flat_map(|service| &service.targets);
         let has_limits = targets.any(|(target, _)| target.max_connections.is_some());
         Self {
             services: pools,
             has_limits,
             version,
-            streaks: unanswered,
+            unanswered_streaks: unanswered,
         }
     }
 
@@ -168,7 +172,7 @@ impl PoolTable {
             .services
             .get(service.position())?
             .pool
-            .state_of(endpoint)
+            .endpoint_state(endpoint)
         {
             EndpointState::Alive => None,
             EndpointState::Lost => Some(CloseReason::BackendDown),
@@ -184,7 +188,8 @@ impl PoolTable {
     ) -> Option<CloseReason> {
         let pool = &self.services.get(service.position())?.pool;
         let reason = self.reason_to_leave(service, endpoint)?;
-        pool.closes(pool.state_of(endpoint)).then_some(reason)
+        pool.closes_connections_in(pool.endpoint_state(endpoint))
+            .then_some(reason)
     }
 
     /// Whether the choice of a backend depends on the client's address.
@@ -249,7 +254,7 @@ impl PoolTable {
     ) -> Option<(PoolTarget, BackendPermit)> {
         let service = self.services.get(service.position())?;
         // The usual case takes a few instructions.
-        if service.pool.balance.follows_cycle()
+        if service.pool.balance.is_round_robin_cycle()
             && !self.has_limits
             && tried.is_empty()
             && let Some(turn) = client.turn.checked_rem(service.cycle.len())
@@ -353,7 +358,7 @@ impl PoolTable {
         let Some(service) = self.services.get(service.position()) else {
             return false;
         };
-        let retries_own = service.pool.waits_for_verdict() && !tried.is_empty();
+        let retries_own = service.pool.retries_until_backend_is_down() && !tried.is_empty();
         !retries_own
             && service
                 .targets
@@ -439,7 +444,7 @@ impl BalancedPool {
         let weighted = |index: &usize| self.targets[*index].0.weight > 0;
         let chosen = match (self.pool.balance, client.address) {
             (Balance::RoundRobin, _) | (Balance::Source, None) => in_turn(client.turn),
-            (Balance::First, _) if !self.pool.waits_for_verdict() => {
+            (Balance::First, _) if !self.pool.retries_until_backend_is_down() => {
                 (0..main).filter(weighted).find_map(usable)
             }
             (Balance::First, _) => {

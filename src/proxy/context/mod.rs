@@ -313,12 +313,12 @@ impl WorkerContext {
                     .backend(target.backend)
                     .cloned()
                     .unwrap_or_default();
-                let unanswered = self.pools.streaks.get(&target.endpoint());
+                let unanswered = self.pools.unanswered_streaks.get(&target.endpoint());
                 Arc::new(TargetCounters {
                     endpoint: target.endpoint(),
                     backend,
                     load,
-                    streak: unanswered.cloned().unwrap_or_default(),
+                    unanswered_streak: unanswered.cloned().unwrap_or_default(),
                 })
             });
         counters.backend.connections.add(1);

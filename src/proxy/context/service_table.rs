@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crate::balance::pools::{BalancedPool, Demand, PoolTable};
-use crate::counters::streak::SharedStreak;
+use crate::counters::streak::SharedUnansweredStreak;
 use crate::counters::worker::WorkerCounters;
 use crate::limits::load::{Load, TargetLoad};
 use crate::limits::queue::Queue;
@@ -114,7 +114,7 @@ pub(crate) struct SharedService {
 #[derive(Debug, Default)]
 struct SharedEndpoint {
     load: Arc<TargetLoad>,
-    streak: Arc<SharedStreak>,
+    unanswered_streak: Arc<SharedUnansweredStreak>,
 }
 
 impl ServiceTable {
@@ -206,7 +206,9 @@ impl ServiceTable {
             balanced.push(pool);
         }
         let version = self.pools.version + 1;
-        let unanswered = self.streaks().map(|(id, streak)| (id, Arc::clone(streak)));
+        let unanswered = self
+            .unanswered_streaks()
+            .map(|(id, streak)| (id, Arc::clone(streak)));
         self.pools = Arc::new(PoolTable::new(balanced, unanswered.collect(), version));
         Arc::clone(&self.pools)
     }
@@ -267,9 +269,11 @@ impl ServiceTable {
         loads
     }
 
-    pub(crate) fn streaks(&self) -> impl Iterator<Item = (EndpointId, &Arc<SharedStreak>)> {
+    pub(crate) fn unanswered_streaks(
+        &self,
+    ) -> impl Iterator<Item = (EndpointId, &Arc<SharedUnansweredStreak>)> {
         let endpoints = self.endpoints.iter();
-        endpoints.map(|(id, shared)| (*id, &shared.streak))
+        endpoints.map(|(id, shared)| (*id, &shared.unanswered_streak))
     }
 
     /// Removes the endpoints that neither pools nor connections refer to. The addresses of a name can

@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use chinthe_core::EndpointId;
 
-pub(crate) type Streaks = BTreeMap<EndpointId, Arc<SharedStreak>>;
+pub(crate) type UnansweredStreaks = BTreeMap<EndpointId, Arc<SharedUnansweredStreak>>;
 
 /// TCP connections in a row that have sent a server something, and have got no byte from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Streak {
+pub struct UnansweredStreak {
     /// How many earlier streaks the server has ended by sending data on any connection.
     pub number: u64,
     /// The length of this streak.
@@ -20,12 +20,12 @@ pub struct Streak {
 
 /// An [`UnansweredStreak`] that all workers share. While the server replies, they only read it.
 #[derive(Debug, Default)]
-pub(crate) struct SharedStreak {
+pub(crate) struct SharedUnansweredStreak {
     number: AtomicU64,
     connections: AtomicU64,
 }
 
-impl SharedStreak {
+impl SharedUnansweredStreak {
     pub(crate) fn add_one(&self) {
         self.connections.fetch_add(1, Relaxed);
     }
@@ -38,10 +38,10 @@ impl SharedStreak {
     }
 
     /// The current streak of unanswered connections; `None` if it is empty.
-    pub(crate) fn get(&self) -> Option<Streak> {
+    pub(crate) fn get(&self) -> Option<UnansweredStreak> {
         let connections = self.connections.load(Relaxed);
         let number = self.number.load(Relaxed);
-        (connections > 0).then_some(Streak {
+        (connections > 0).then_some(UnansweredStreak {
             number,
             connections,
         })

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 
 use super::by_variant::Counts;
-use super::streak::Streak;
+use super::streak::UnansweredStreak;
 use crate::model::ending::Ending;
 use crate::model::plan::Plan;
 use crate::model::record::Bytes;
@@ -25,7 +25,7 @@ pub struct Counters {
     /// The backends of the current plan.
     pub backends: BTreeMap<BackendId, BackendCounters>,
     /// The addresses of backends that have not replied to their last clients.
-    pub streaks: BTreeMap<EndpointId, Streak>,
+    pub unanswered_streaks: BTreeMap<EndpointId, UnansweredStreak>,
     /// The addresses of backends that have reached their limit in the cluster: the agent's, or else the configured one.
     pub full_endpoints: BTreeSet<EndpointId>,
     /// Number of workers.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use strum::VariantArray;
 
-use super::streak::SharedStreak;
+use super::streak::SharedUnansweredStreak;
 use super::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, Counters,
     FIRST_BYTE_BOUNDS, Histogram, ServiceCounters, ServiceLoad,
@@ -67,13 +67,13 @@ pub(crate) struct TargetCounters {
     pub(crate) backend: Arc<WorkerBackendCounters>,
     /// The open connections over all workers.
     pub(crate) load: Arc<TargetLoad>,
-    pub(crate) streak: Arc<SharedStreak>,
+    pub(crate) unanswered_streak: Arc<SharedUnansweredStreak>,
 }
 
 impl TargetCounters {
     pub(crate) fn count_unanswered(&self) {
         self.backend.unanswered.add(1);
-        self.streak.add_one();
+        self.unanswered_streak.add_one();
     }
 }
 

@@ -603,9 +603,9 @@ fn a_client_that_gives_up_counts_as_unanswered_at_once_unless_a_reply_follows() 
     server.read_exact(&mut [0]).unwrap();
     reset(client);
     wait_until(|| unanswered() == 1);
-    let second = crate::Streak {
+    let second = crate::UnansweredStreak {
         number: 1,
         connections: 1,
     };
-    wait_until(|| service.counters().streaks.values().eq([&second]));
+    wait_until(|| service.counters().unanswered_streaks.values().eq([&second]));
 }

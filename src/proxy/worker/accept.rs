@@ -32,7 +32,7 @@ const SAMPLED_SOURCES: usize = 256;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Enough to empty the queue of a listener that is being closed.
-const FINAL_ACCEPT_ROUNDS: usize = 64;
+const FINAL_ACCEPT_ITERATIONS: usize = 64;
 
 impl Worker {
     pub(super) fn add_listener(&mut self, service: ServiceIndex, socket: Socket) -> io::Result<()> {
@@ -79,7 +79,7 @@ impl Worker {
             // instead.
             listener.is_ready = listener.udp_port.is_none();
         }
-        for _ in 0..FINAL_ACCEPT_ROUNDS {
+        for _ in 0..FINAL_ACCEPT_ITERATIONS {
             if !self
                 .listeners
                 .iter()

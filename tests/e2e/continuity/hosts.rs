@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use chinthe_lab::{Lab, Machine, Node, Sandbox, holds_within};
-use chinthe_privileged::probes::has_ring_expressions;
+use chinthe_privileged::probes::supports_ring_nftables_rules;
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::SockRef;
 
@@ -157,7 +157,7 @@ fn run_row(sandbox: Sandbox, host: Host) -> Outcome {
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let kernel_has_ring = has_ring_expressions()?;
+    let kernel_has_ring = supports_ring_nftables_rules()?;
     let has_ring = kernel_has_ring && host != Host::PortFilter;
     let mut cluster = Cluster::<Row>::start(sandbox, host)?;
     let is_chinthe = cluster.keepalived.is_none();

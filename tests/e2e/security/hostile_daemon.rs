@@ -245,10 +245,13 @@ fn the_launcher_refuses_roles_ports_and_sockets_that_the_file_lacks(sandbox: San
                 .into(),
         )?;
         assert_eq!(
-            files.load().map(|(config, _)| config.services.len()).ok(),
+            files
+                .parse_config()
+                .map(|(config, _)| config.services.len())
+                .ok(),
             Some(2)
         );
-        assert!(files.open("/etc/shadow".as_ref()).is_err());
+        assert!(files.open_copy_of("/etc/shadow".as_ref()).is_err());
     }
 
     for _ in 0..20 {

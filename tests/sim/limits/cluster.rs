@@ -10,7 +10,7 @@ use chinthe_core::limits::{self, OldLoads};
 use chinthe_core::{
     AdminState, BackendLoad, BackendLoads, BackendShares, Core, EndpointId, Incarnation, Input,
     LinkState, Message, Output, Override, OverrideTarget, OverrideValue, Settings, Stamp, Time,
-    VipInstance, VipState, ideal_answer,
+    VipInstance, VipState, ideal_guard_reply,
 };
 
 use super::oracle::{Census, Oracle};
@@ -137,11 +137,11 @@ impl Node {
         let shares = self.core.backend_shares();
         let before: Vec<_> = self.old.iter().map(|old| old.loads.clone()).collect();
         let mut old: Vec<_> = self.old.iter_mut().map(|old| &mut old.loads).collect();
-        self.proxy.shares = limits::running_shares(shares, &old);
-        let loads = limits::place_old_clients(shares, self.proxy.loads(), &mut old);
+        self.proxy.shares = limits::shares_of_running_daemon(shares, &old);
+        let loads = limits::allot_shares_to_old_daemons(shares, self.proxy.loads(), &mut old);
         for (old, before) in self.old.iter_mut().zip(before) {
             if old.loads != before {
-                old.proxy.shares = limits::old_shares(&old.loads);
+                old.proxy.shares = limits::shares_of_old_daemon(&old.loads);
             }
         }
         loads
@@ -156,8 +156,8 @@ impl Node {
             has_report = true;
             old.reports_at = now + OLD_REPORT_INTERVAL;
             let loads = old.proxy.loads();
-            limits::release_places(&mut old.proxy.shares, &loads);
-            old.loads = limits::old_loads(&old.proxy.shares, &loads);
+            limits::shrink_shares_to_demand(&mut old.proxy.shares, &loads);
+            old.loads = limits::build_old_daemon_report(&old.proxy.shares, &loads);
             old.proxy.open.len() + old.proxy.waiting.len() > 0
         });
         if has_report {
@@ -381,7 +381,7 @@ impl Cluster {
             Delivery::Input(input) => self.input(index, *input),
             Delivery::Handshake => {
                 if let Some(node) = &mut self.nodes[index] {
-                    let advertisement = node.core.introduce(self.now);
+                    let advertisement = node.core.build_extra_advertisement(self.now);
                     self.carry_out(index, Output::Advertise(advertisement));
                 }
             }
@@ -414,7 +414,11 @@ impl Cluster {
             let node = self.node(index);
             node.wakes_at = node.core.next_deadline(now);
             if node.wakes_at > now {
-                let drains = node.core.vips().iter().any(VipInstance::is_hidden);
+                let drains = node
+                    .core
+                    .vips()
+                    .iter()
+                    .any(VipInstance::has_hidden_addresses);
                 if node.is_stopping && node.core.is_stopped() && !drains {
                     if node.count_clients() > 0 {
                         self.oracle.record_death(false, now);
@@ -440,7 +444,7 @@ impl Cluster {
             let holds = |node: &Node| {
                 node.core
                     .vip(vip)
-                    .is_some_and(|vip| vip.hold_until().is_some())
+                    .is_some_and(|vip| vip.hold_expires_at().is_some())
             };
             let holder = self
                 .running()
@@ -456,12 +460,12 @@ impl Cluster {
                 );
             }
         }
-        if let Some(answer) = ideal_answer(&output) {
+        if let Some(answer) = ideal_guard_reply(&output) {
             self.input(index, answer);
         }
         match output {
             Output::Advertise(advertisement) => {
-                self.node(index).core.take_beacon(now);
+                self.node(index).core.confirm_beacon(now);
                 if !advertisement.extension.backend_loads.is_empty() {
                     self.oracle.check_report(index, now);
                 }

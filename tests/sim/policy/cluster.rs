@@ -9,7 +9,7 @@ use chinthe_core::paths::{Check, Clients, Host, Outcome, Path, Way};
 use chinthe_core::{
     AdminState, Backend, Cause, CheckFailure, CommandFailure, Core, FailureKind, Incarnation,
     Input, LinkState, ListenerState, Message, Output, Override, OverrideTarget, OverrideValue,
-    PortId, ServiceId, Stamp, Time, Transition, VipState, ideal_answer, wildcard,
+    PortId, ServiceId, Stamp, Time, Transition, VipState, ideal_guard_reply, wildcard,
 };
 
 use super::chance::{Answer, CHECK_TIMEOUT};
@@ -232,12 +232,12 @@ impl<'a> Cluster<'a> {
 
     fn carry_out(&mut self, node: usize, output: Output) {
         let now = self.now;
-        if let Some(answer) = ideal_answer(&output) {
+        if let Some(answer) = ideal_guard_reply(&output) {
             self.input(node, answer);
         }
         match output {
             Output::Advertise(advertisement) => {
-                self.daemon(node).core.take_beacon(now);
+                self.daemon(node).core.confirm_beacon(now);
                 for to in (0..self.setup.nodes).filter(|to| *to != node) {
                     self.send(node, to, Message::Advertisement(advertisement.clone()));
                 }
@@ -448,7 +448,7 @@ impl Cluster<'_> {
         asked.is_some_and(|daemon| {
             daemon
                 .core
-                .order(self.now)
+                .node_order(self.now)
                 .check_move(vip_id(vip), member(to))
                 .is_ok()
         })
@@ -459,8 +459,10 @@ impl Cluster<'_> {
         let at = self.now;
         for vip in 0..self.setup.vips() {
             if self.facts.holders[vip] == Some(node) {
-                let order = self.daemon(node).core.order(at);
-                let has_spare = order.would_serve(vip_id(vip), &[member(node)]).is_ok();
+                let order = self.daemon(node).core.node_order(at);
+                let has_spare = order
+                    .check_served_without(vip_id(vip), &[member(node)])
+                    .is_ok();
                 let next = order
                     .next_holder(vip_id(vip), &[member(node)])
                     .map(|id| id.0 as usize);
@@ -823,7 +825,7 @@ impl Cluster<'_> {
             return;
         };
         let mut served = BTreeSet::new();
-        if daemon.core.paths().watches_clients() {
+        if daemon.core.path_checks().needs_served_ports_report() {
             let ids = self.served_ports(node).map(|(vip, port)| {
                 let service = if self.setup.is_service(port) {
                     service_id(port)
@@ -832,9 +834,9 @@ impl Cluster<'_> {
                 };
                 PortId::new(service, (vip_address(vip), port_number(port)).into())
             });
-            served.extend(ids.filter(|id| daemon.core.paths().is_failing(*id)));
+            served.extend(ids.filter(|id| daemon.core.path_checks().is_own_port_failing(*id)));
         }
-        let silent = daemon.core.silent_addresses();
+        let silent = daemon.core.unreachable_held_addresses();
         let used = silent.filter(|ip| {
             self.served_ports(node)
                 .any(|(vip, _)| vip_address(vip) == *ip)

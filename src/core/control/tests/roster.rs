@@ -49,7 +49,7 @@ impl TestNode {
     }
 
     fn receive_gossip(&mut self, other: &Self) {
-        let records = other.core.roster().absent();
+        let records = other.core.roster().absent_node_records();
         let values = MemberGossip {
             absent_nodes: records
                 .map(|record| (MemberId(record.name[2..].parse().unwrap()), record.clone()))
@@ -73,7 +73,10 @@ impl TestNode {
 
     fn assert_roster(&self, expected: &[&str], recipients: &[u8]) {
         let roster = self.core.roster();
-        let names: Vec<_> = roster.expected().map(|record| &record.name).collect();
+        let names: Vec<_> = roster
+            .nodes_expected_to_run()
+            .map(|record| &record.name)
+            .collect();
         assert_eq!(names, expected);
         assert_eq!(
             *roster.recipients(),
@@ -127,7 +130,7 @@ fn a_named_node_is_expected_for_ever_and_another_one_for_a_day_after_a_crash() {
     node.skip(2 * MINUTE);
     node.assert_roster(&["ha2", "ha3"], &[2, 3]);
     assert_eq!(
-        node.core.roster().absent().count(),
+        node.core.roster().absent_node_records().count(),
         2,
         "no tombstone is left"
     );
@@ -157,7 +160,7 @@ fn a_dead_node_leaves_when_the_file_gives_its_entry_another_name_or_address() {
         node.skip(MINUTE);
         node.reload(listing(name, host));
         node.assert_roster(&[], &[host]);
-        assert_eq!(node.core.roster().missing().count(), 1);
+        assert_eq!(node.core.roster().unseen_configured_nodes().count(), 1);
     }
 }
 
@@ -176,7 +179,7 @@ fn a_restarted_node_learns_the_absent_nodes_except_those_that_only_another_file_
     node.skip(DAY / 2);
     node.receive_gossip(&survivor());
     node.assert_roster(&["ha3", "ha4"], &[3, 4]);
-    assert_eq!(node.core.roster().missing().count(), 0);
+    assert_eq!(node.core.roster().unseen_configured_nodes().count(), 0);
     node.skip(DAY / 2 + MINUTE);
     node.receive_gossip(&survivor());
     node.assert_roster(&["ha3"], &[3]);
@@ -214,7 +217,10 @@ fn an_address_that_a_seed_s_name_has_lost_is_no_recipient() {
             addresses: vec![found],
         });
         node.assert_roster(&[], recipients);
-        assert_eq!(node.core.roster().missing().count(), recipients.len());
+        assert_eq!(
+            node.core.roster().unseen_configured_nodes().count(),
+            recipients.len()
+        );
     }
 }
 
@@ -244,7 +250,7 @@ fn the_roster_has_a_limited_size() {
         node.receive_from(host.into(), host, |_| ());
     }
     node.skip(MINUTE);
-    assert_eq!(node.core.roster().absent().count(), 64);
+    assert_eq!(node.core.roster().absent_node_records().count(), 64);
 }
 
 #[test]
@@ -320,7 +326,7 @@ fn an_entry_of_the_file_names_the_node_with_its_name_its_short_name_or_its_addre
             "{entry:?}"
         );
         assert_eq!(
-            roster.missing().count(),
+            roster.unseen_configured_nodes().count(),
             usize::from(!is_named),
             "{entry:?}"
         );

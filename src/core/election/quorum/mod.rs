@@ -32,7 +32,7 @@ pub use self::voters::{ChangeError, KnownLists};
 use self::voters::OwnLists;
 use self::votes::{Vote, Votes};
 use crate::members::Members;
-use crate::model::timing::{Timing, grant_for_holder};
+use crate::model::timing::{Timing, vote_validity_for_holder};
 use crate::model::{
     Grant, Incarnation, MemberId, RequestedAddress, Time, VipId, VoteRequest, Voters,
 };
@@ -97,7 +97,7 @@ pub(crate) enum Intent {
 
 impl Quorum {
     pub(crate) fn new(me: MemberId, voters: Voters, timing: Timing, now: Time) -> Self {
-        let grant_time = timing.grant();
+        let grant_time = timing.vote_validity();
         Self {
             me,
             lists: OwnLists::new(voters),
@@ -156,7 +156,7 @@ impl Quorum {
         // The votes so far were given for the old list, so they count only together with a majority
         // of that list (R20 of `PROTOCOL.md`). A grant doesn't name the list of its request, so
         // note it here, and ignore the grants that are still on their way.
-        let since = self.next_stamp(now);
+        let since = self.next_request_timestamp(now);
         for votes in self.addresses.values_mut() {
             votes.record_former_list(&self.lists.current, since);
         }
@@ -167,9 +167,9 @@ impl Quorum {
     /// Marks as retired each address that this node requests votes for, and that a reload has
     /// removed from its VIP. The node keeps those votes until a new guard has removed the address
     /// from the kernel (R23 of `PROTOCOL.md`). `vips` has the VIP of each configured address.
-    pub(crate) fn retire_other_addresses(&mut self, vips: &BTreeMap<IpAddr, VipId>) {
+    pub(crate) fn retire_removed_addresses(&mut self, vips: &BTreeMap<IpAddr, VipId>) {
         let has_left = |(address, votes): &(&IpAddr, &Votes)| {
-            let requested = votes.requested_for();
+            let requested = votes.requested_vip_and_term();
             requested.is_some_and(|(vip, _)| vips.get(address) != Some(&vip))
         };
         let left = self.addresses.iter().filter(has_left);
@@ -178,17 +178,17 @@ impl Quorum {
 
     /// Gives back the votes for the addresses that a reload has taken from their VIPs. Call this
     /// when a new guard has removed them from the kernel (R23 of `PROTOCOL.md`).
-    pub(crate) fn return_retired_votes(&mut self) {
+    pub(crate) fn give_back_retired_votes(&mut self) {
         for address in std::mem::take(&mut self.retired) {
-            self.return_vote(address);
+            self.give_back_votes(address);
         }
     }
 
     /// Gives back all votes for an address with the next request, so that another node can get them
     /// at once. This node's kernel must not have the address.
-    pub(crate) fn return_vote(&mut self, address: IpAddr) {
+    pub(crate) fn give_back_votes(&mut self, address: IpAddr) {
         let votes = self.addresses.entry(address).or_default();
-        votes.clear();
+        votes.clear_request_and_grants();
         votes.end_unused_promise(self.me, Incarnation::default(), u64::MAX);
         self.unused.push(address);
     }
@@ -200,14 +200,14 @@ impl Quorum {
 
     /// When this node begins to grant votes after its start. Before that, promises that it made
     /// before a restart may still be valid (R14 of `PROTOCOL.md`).
-    pub(crate) fn grants_from(&self) -> Time {
+    pub(crate) fn voting_begins_at(&self) -> Time {
         self.grants_from
     }
 
     /// How many voters run (are alive or suspect), this node included. A voter doesn't count if its
     /// configured list of voters differs from this node's in a way that would void its vote (R19
     /// and R20 of `PROTOCOL.md`).
-    pub fn count_present(&self, members: &Members, now: Time) -> usize {
+    pub fn count_running_voters(&self, members: &Members, now: Time) -> usize {
         let others = members
             .alive_or_suspect(now)
             .map(|(id, member)| (id, member.voters()));
@@ -218,7 +218,7 @@ impl Quorum {
     /// Whether the configured lists of voters keep this node from holding a VIP. That is so if it
     /// is missing from its own list, or if it is missing from a voter's list and can't get a
     /// majority (R19 of `PROTOCOL.md`).
-    pub(crate) fn is_unlisted(&self, members: &Members, now: Time) -> bool {
+    pub(crate) fn is_excluded_by_voter_lists(&self, members: &Members, now: Time) -> bool {
         let own = self.voters();
         let lists = || {
             members
@@ -232,7 +232,7 @@ impl Quorum {
 
     /// The lists of voters of this node and of the responsive members. They decide whether a reload
     /// may change this node's list now (R21 of `PROTOCOL.md`).
-    pub fn known_lists(&self, members: &Members, now: Time) -> KnownLists {
+    pub fn known_voter_lists(&self, members: &Members, now: Time) -> KnownLists {
         let own = self.voters().clone();
         let others = members.responsive(now);
         let others = others.map(|(id, member)| (id, member.voters().clone()));
@@ -279,7 +279,7 @@ impl Quorum {
 
     /// Handles a member's vote request. Returns the grant to send back, or `None` if no address is
     /// granted.
-    pub(crate) fn answer_request(
+    pub(crate) fn answer_vote_request(
         &mut self,
         from: MemberId,
         incarnation: Incarnation,
@@ -311,11 +311,11 @@ impl Quorum {
         let mut addresses = Vec::new();
         for &RequestedAddress { address, vip, term } in &request.addresses {
             let votes = self.addresses.entry(address).or_default();
-            if votes.promise(from, incarnation, (vip, term), requested_at, now, until) {
+            if votes.try_promise(from, incarnation, (vip, term), requested_at, now, until) {
                 addresses.push(address);
             }
         }
-        let other_lists = self.lists.other_than(&request.voters, now);
+        let other_lists = self.lists.lists_other_than(&request.voters, now);
         (!addresses.is_empty()).then_some(Grant {
             requested_at,
             valid_for,
@@ -342,7 +342,7 @@ impl Quorum {
                 votes.record_vote(from, requested_at, &vote);
             }
         }
-        if self.is_answered() {
+        if self.is_last_request_granted() {
             self.urgent_until = now + self.grant_time * 2;
         }
     }
@@ -352,30 +352,30 @@ impl Quorum {
     pub(crate) fn record_resignation(&mut self, of: MemberId, vip: VipId, term: u32) {
         for votes in self.addresses.values_mut() {
             votes.record_resignation(of, vip, term);
-            if of == self.me && votes.requested_for() == Some((vip, term)) {
-                votes.clear();
+            if of == self.me && votes.requested_vip_and_term() == Some((vip, term)) {
+                votes.clear_request_and_grants();
             }
         }
     }
 
     /// Sets whether this node requests the votes for `addresses`, and whether it does so to acquire
     /// or to keep them. `hold` is their VIP, and the term (number) of the hold.
-    pub(crate) fn set_intent(
+    pub(crate) fn set_vote_intent(
         &mut self,
         addresses: &[IpAddr],
         intent: Intent,
         hold: (VipId, u32),
         now: Time,
     ) {
-        let since = self.next_stamp(now);
+        let since = self.next_request_timestamp(now);
         for address in addresses {
             if self.retired.contains(address) {
                 continue;
             }
             let votes = self.addresses.entry(*address).or_default();
-            let is_new = votes.requested_for() != Some(hold);
+            let is_new = votes.requested_vip_and_term() != Some(hold);
             match (votes.set_intent(intent, hold, since), intent) {
-                (Intent::Acquire, Intent::None) => self.return_vote(*address),
+                (Intent::Acquire, Intent::None) => self.give_back_votes(*address),
                 (_, Intent::Acquire | Intent::Hold) if is_new => {
                     self.requested_at = None;
                     self.attempts = 0;
@@ -391,7 +391,11 @@ impl Quorum {
     /// Returns the vote request for all members, if one is due. If this node `advertises` now, the
     /// request goes out up to half an interval early, so that both messages wake the members only
     /// once.
-    pub(crate) fn next_request(&mut self, now: Time, advertises: bool) -> Option<VoteRequest> {
+    pub(crate) fn take_due_vote_request(
+        &mut self,
+        now: Time,
+        advertises: bool,
+    ) -> Option<VoteRequest> {
         let joins = advertises
             && self
                 .requested_at
@@ -399,16 +403,16 @@ impl Quorum {
         if now < self.request_due_at(now)? && !joins {
             return None;
         }
-        self.last_stamp = self.next_stamp(now);
+        self.last_stamp = self.next_request_timestamp(now);
         let requested_at = self.last_stamp.as_nanos();
         let valid_for = self.grant_time;
         let own_vote = Vote {
             until: self.grant_end(now, valid_for),
-            other_lists: self.lists.other_than(self.voters(), now),
+            other_lists: self.lists.lists_other_than(self.voters(), now),
         };
         let mut addresses = Vec::new();
         for (address, votes) in &mut self.addresses {
-            let Some(hold @ (vip, term)) = votes.requested_for() else {
+            let Some(hold @ (vip, term)) = votes.requested_vip_and_term() else {
                 continue;
             };
             addresses.push(RequestedAddress {
@@ -419,7 +423,7 @@ impl Quorum {
             // This node votes for itself, unless it has just started or has promised the address to
             // another node.
             if now >= self.grants_from
-                && votes.promise(
+                && votes.try_promise(
                     self.me,
                     Incarnation::default(),
                     hold,
@@ -446,7 +450,7 @@ impl Quorum {
     /// The timestamp for the next vote request: `now`, but later than that of the last one. A grant
     /// names its request by this time, so it has to be unique. Otherwise a grant for a term that
     /// has just ended would count for the next term.
-    fn next_stamp(&self, now: Time) -> Time {
+    fn next_request_timestamp(&self, now: Time) -> Time {
         now.max(self.last_stamp + Duration::from_nanos(1))
     }
 
@@ -460,7 +464,7 @@ impl Quorum {
         let Some(requested_at) = self.requested_at else {
             return Some(now);
         };
-        let is_urgent = now < self.urgent_until && !self.is_answered();
+        let is_urgent = now < self.urgent_until && !self.is_last_request_granted();
         // The regular request is due a quarter of an interval late, because it usually leaves
         // together with the next advertisement before then.
         Some(
@@ -482,7 +486,7 @@ impl Quorum {
     }
 
     /// Whether a majority has granted all addresses that the last vote request asked for.
-    fn is_answered(&self) -> bool {
+    fn is_last_request_granted(&self) -> bool {
         let Some(requested_at) = self.requested_at else {
             return false;
         };
@@ -494,14 +498,14 @@ impl Quorum {
     fn requested_votes(&self) -> impl Iterator<Item = &Votes> {
         self.addresses
             .values()
-            .filter(|votes| votes.requested_for().is_some())
+            .filter(|votes| votes.requested_vip_and_term().is_some())
     }
 
     /// When a vote that was requested at `requested_at` expires for the node that has requested it.
     /// That is a little earlier than for the voter, because their clocks can run at different
     /// rates.
     fn grant_end(&self, requested_at: Time, valid_for: Duration) -> Time {
-        requested_at + grant_for_holder(valid_for.min(self.grant_time))
+        requested_at + vote_validity_for_holder(valid_for.min(self.grant_time))
     }
 }
 

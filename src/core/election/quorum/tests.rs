@@ -46,7 +46,7 @@ fn request_for(term: u32, requested_at: Time) -> VoteRequest {
 /// Whether `voter` grants the VIP to node `from`.
 fn grants(voter: &mut Quorum, from: u64, term: u32, now: Time) -> bool {
     voter
-        .answer_request(
+        .answer_vote_request(
             MemberId(from),
             incarnation(from),
             &request_for(term, now),
@@ -62,16 +62,19 @@ fn has_majority(node: &Quorum, now: Time) -> bool {
 
 /// The request that a node sends now.
 fn next_request(node: &mut Quorum, now: Time) -> VoteRequest {
-    node.next_request(now, false).expect("a request is due")
+    node.take_due_vote_request(now, false)
+        .expect("a request is due")
 }
 
 /// Sends the node's request to `voters` if one is due, and their grants back.
 fn request_votes(node: &mut Quorum, voters: &mut [&mut Quorum], now: Time) {
-    let Some(request) = node.next_request(now, false) else {
+    let Some(request) = node.take_due_vote_request(now, false) else {
         return;
     };
     for voter in voters {
-        if let Some(grant) = voter.answer_request(node.me, incarnation(node.me.0), &request, now) {
+        if let Some(grant) =
+            voter.answer_vote_request(node.me, incarnation(node.me.0), &request, now)
+        {
             node.record_grant(voter.me, &grant, now);
         }
     }
@@ -81,7 +84,7 @@ fn request_votes(node: &mut Quorum, voters: &mut [&mut Quorum], now: Time) {
 fn the_grants_of_a_majority_allow_a_hold_until_they_expire() {
     let mut one = node(1, 3);
     let mut two = node(2, 3);
-    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     request_votes(&mut one, &mut [], at(0));
     assert!(!has_majority(&one, at(0)), "only its own vote");
     request_votes(&mut one, &mut [&mut two], at(20));
@@ -105,12 +108,12 @@ fn a_restarted_node_has_to_wait_for_the_promise_to_its_former_incarnation() {
     let request = request_for(2, at(0));
     assert!(
         voter
-            .answer_request(MemberId(1), incarnation(99), &request, at(100))
+            .answer_vote_request(MemberId(1), incarnation(99), &request, at(100))
             .is_none()
     );
     assert!(
         voter
-            .answer_request(MemberId(1), incarnation(99), &request, at(500))
+            .answer_vote_request(MemberId(1), incarnation(99), &request, at(500))
             .is_some()
     );
 }
@@ -132,7 +135,7 @@ fn a_started_node_grants_nothing_while_its_earlier_promises_may_be_valid() {
     assert!(grants(&mut voter, 1, 1, at(500)));
 
     let mut alone = Quorum::new(MemberId(1), list([1]), TIMING, at(0));
-    alone.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(10));
+    alone.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(10));
     request_votes(&mut alone, &mut [], at(10));
     assert!(
         !has_majority(&alone, at(10)),
@@ -144,12 +147,12 @@ fn a_started_node_grants_nothing_while_its_earlier_promises_may_be_valid() {
 fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
     let mut one = node(1, 3);
     let mut voter = node(3, 3);
-    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     let request = next_request(&mut one, at(0));
     let late_grant = voter
-        .answer_request(MemberId(1), incarnation(1), &request, at(0))
+        .answer_vote_request(MemberId(1), incarnation(1), &request, at(0))
         .expect("the VIP is free");
-    one.set_intent(&[ADDRESS], Intent::None, (VIP, 1), at(10));
+    one.set_vote_intent(&[ADDRESS], Intent::None, (VIP, 1), at(10));
     let request = next_request(&mut one, at(10));
     assert_eq!(
         (&request.unused[..], &request.addresses[..]),
@@ -157,13 +160,13 @@ fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
     );
     assert!(
         voter
-            .answer_request(MemberId(1), incarnation(1), &request, at(10))
+            .answer_vote_request(MemberId(1), incarnation(1), &request, at(10))
             .is_none()
     );
     assert!(grants(&mut voter, 2, 1, at(10)), "the VIP is free again");
 
-    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(20));
-    one.next_request(at(20), false);
+    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(20));
+    one.take_due_vote_request(at(20), false);
     one.record_grant(MemberId(3), &late_grant, at(20));
     assert!(!has_majority(&one, at(20)));
 }
@@ -172,20 +175,20 @@ fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
 fn a_late_request_that_gives_a_grant_back_does_not_end_a_newer_promise() {
     let mut one = node(1, 3);
     let mut voter = node(3, 3);
-    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
-    one.next_request(at(0), false);
-    one.set_intent(&[ADDRESS], Intent::None, (VIP, 1), at(10));
+    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.take_due_vote_request(at(0), false);
+    one.set_vote_intent(&[ADDRESS], Intent::None, (VIP, 1), at(10));
     let giving_back = next_request(&mut one, at(10));
-    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(20));
+    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(20));
     let newer = next_request(&mut one, at(20));
     assert!(
         voter
-            .answer_request(MemberId(1), incarnation(1), &newer, at(21))
+            .answer_vote_request(MemberId(1), incarnation(1), &newer, at(21))
             .is_some()
     );
     assert!(
         voter
-            .answer_request(MemberId(1), incarnation(1), &giving_back, at(22))
+            .answer_vote_request(MemberId(1), incarnation(1), &giving_back, at(22))
             .is_none()
     );
     assert!(!grants(&mut voter, 2, 1, at(23)));
@@ -194,9 +197,9 @@ fn a_late_request_that_gives_a_grant_back_does_not_end_a_newer_promise() {
 #[test]
 fn grants_are_not_given_back_after_a_hold() {
     let mut one = node(1, 3);
-    one.set_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
-    one.next_request(at(0), false);
-    one.set_intent(&[ADDRESS], Intent::None, (VIP, 1), at(10));
+    one.set_vote_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
+    one.take_due_vote_request(at(0), false);
+    one.set_vote_intent(&[ADDRESS], Intent::None, (VIP, 1), at(10));
     assert_eq!(
         one.request_due_at(at(10)),
         None,
@@ -206,7 +209,7 @@ fn grants_are_not_given_back_after_a_hold() {
 
 /// Whether a node gets a majority from its own vote and those of `voters`.
 fn is_elected(mut node: Quorum, voters: &mut [&mut Quorum], now: Time) -> bool {
-    node.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), now);
+    node.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), now);
     request_votes(&mut node, voters, now);
     has_majority(&node, now)
 }
@@ -245,7 +248,7 @@ fn a_former_list_needs_a_majority_for_one_grant_time() {
 #[test]
 fn a_holder_keeps_its_grants_through_a_change_of_its_list_also_in_a_new_daemon() {
     let mut one = node(1, 3);
-    one.set_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
     request_votes(&mut one, &mut [&mut node(2, 3), &mut node(3, 3)], at(0));
     let mut new_daemon = node(1, 4);
     new_daemon.restore(one.save(), at(10));
@@ -253,7 +256,7 @@ fn a_holder_keeps_its_grants_through_a_change_of_its_list_also_in_a_new_daemon()
     for holder in [one, new_daemon] {
         assert_eq!(holder.granted_until(&[ADDRESS]), at(450));
         assert_eq!(
-            holder.lists.other_than(holder.voters(), at(10)),
+            holder.lists.lists_other_than(holder.voters(), at(10)),
             [list(1..=3)]
         );
     }
@@ -289,7 +292,7 @@ fn the_list_changes_by_one_node_when_a_majority_has_the_present_list_or_the_new_
 fn a_member_has_one_vote_however_often_it_grants() {
     let mut one = node(1, 5);
     let mut two = node(2, 5);
-    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     for n in 0..5 {
         request_votes(&mut one, &mut [&mut two], at(20 * n));
     }
@@ -300,7 +303,7 @@ fn a_member_has_one_vote_however_often_it_grants() {
 #[test]
 fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answered() {
     let mut one = node(1, 3);
-    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     assert_eq!(one.request_due_at(at(0)), Some(at(0)));
     for (requested, due) in [(0, 2), (2, 6), (6, 14), (14, 30), (30, 50)] {
         request_votes(&mut one, &mut [], at(requested));
@@ -309,7 +312,7 @@ fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answer
 
     let mut one = node(1, 3);
     let mut two = node(2, 3);
-    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     request_votes(&mut one, &mut [], at(0));
     request_votes(&mut one, &mut [&mut two], at(20));
     assert_eq!(
@@ -335,18 +338,22 @@ fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answer
 fn a_request_joins_an_advertisement_unless_the_last_request_was_sent_just_before() {
     let mut one = node(1, 3);
     let mut two = node(2, 3);
-    assert_eq!(one.next_request(at(0), true), None, "it needs no votes");
-    one.set_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
-    request_votes(&mut one, &mut [&mut two], at(0));
-    assert_eq!(one.next_request(at(49), true), None);
     assert_eq!(
-        one.next_request(at(60), false),
+        one.take_due_vote_request(at(0), true),
+        None,
+        "it needs no votes"
+    );
+    one.set_vote_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
+    request_votes(&mut one, &mut [&mut two], at(0));
+    assert_eq!(one.take_due_vote_request(at(49), true), None);
+    assert_eq!(
+        one.take_due_vote_request(at(60), false),
         None,
         "there is no advertisement"
     );
-    assert!(one.next_request(at(60), true).is_some());
+    assert!(one.take_due_vote_request(at(60), true).is_some());
     assert!(
-        one.next_request(at(64), false).is_some(),
+        one.take_due_vote_request(at(64), false).is_some(),
         "no member has answered"
     );
 }
@@ -354,7 +361,7 @@ fn a_request_joins_an_advertisement_unless_the_last_request_was_sent_just_before
 #[test]
 fn a_grant_with_an_impossible_time_does_not_count() {
     let mut one = node(1, 3);
-    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
     let grant = |requested_at: Time| Grant {
         requested_at: requested_at.as_nanos(),
         valid_for: Duration::from_secs(1000),
@@ -376,14 +383,14 @@ fn a_grant_with_an_impossible_time_does_not_count() {
 fn a_grant_for_an_ended_term_does_not_count_for_a_request_of_the_same_moment() {
     let mut one = node(1, 3);
     let mut voter = node(3, 3);
-    one.set_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
     let old = next_request(&mut one, at(0));
     one.record_resignation(MemberId(1), VIP, 1);
-    one.set_intent(&[ADDRESS], Intent::Acquire, (VIP, 2), at(0));
+    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 2), at(0));
     let new = next_request(&mut one, at(0));
     for (request, counts) in [(old, false), (new, true)] {
         let grant = voter
-            .answer_request(MemberId(1), incarnation(1), &request, at(1))
+            .answer_vote_request(MemberId(1), incarnation(1), &request, at(1))
             .expect("the VIP is free");
         one.record_grant(MemberId(3), &grant, at(1));
         assert_eq!(has_majority(&one, at(1)), counts);
@@ -402,17 +409,17 @@ fn the_resignation_of_another_vip_ends_no_promise() {
 fn an_address_that_has_left_its_vip_is_requested_until_its_votes_are_returned() {
     let mut one = node(1, 3);
     let mut two = node(2, 3);
-    one.set_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
     request_votes(&mut one, &mut [&mut two], at(0));
-    one.retire_other_addresses(&[(ADDRESS, VipId(2))].into());
-    one.set_intent(&[ADDRESS], Intent::None, (VipId(2), 0), at(1));
+    one.retire_removed_addresses(&[(ADDRESS, VipId(2))].into());
+    one.set_vote_intent(&[ADDRESS], Intent::None, (VipId(2), 0), at(1));
     request_votes(&mut one, &mut [&mut two], at(400));
     assert!(
         !has_majority(&one, at(400)),
         "its new VIP can't use these votes"
     );
     assert!(!grants(&mut two, 3, 1, at(600)));
-    one.return_retired_votes();
+    one.give_back_retired_votes();
     request_votes(&mut one, &mut [&mut two], at(600));
     assert!(grants(&mut two, 3, 1, at(600)));
 }
@@ -424,9 +431,9 @@ fn a_member_that_requests_ever_new_addresses_fills_no_memory() {
     for batch in 0..20 {
         let numbers = batch * 1000..(batch + 1) * 1000;
         let addresses: Vec<IpAddr> = numbers.map(|n: u32| n.to_be_bytes().into()).collect();
-        one.set_intent(&addresses, Intent::Acquire, (VIP, 1), at(0));
+        one.set_vote_intent(&addresses, Intent::Acquire, (VIP, 1), at(0));
         request_votes(&mut one, &mut [&mut voter], at(0));
-        one.set_intent(&addresses, Intent::None, (VIP, 1), at(0));
+        one.set_vote_intent(&addresses, Intent::None, (VIP, 1), at(0));
         assert!(voter.addresses.len() <= MAX_ADDRESSES);
     }
     assert!(grants(&mut voter, 2, 1, at(600)));

@@ -29,7 +29,7 @@ impl Voters {
         candidate: MemberId,
         nodes: impl Iterator<Item = (MemberId, &'a Self)>,
     ) -> bool {
-        self.count_votes(nodes.filter(|(_, list)| list.contains(candidate))) >= self.needed()
+        self.count_votes(nodes.filter(|(_, list)| list.contains(candidate))) >= self.majority_size()
     }
 
     /// How many of `nodes` have a vote that counts for a candidate with this list of voters. Each
@@ -48,7 +48,7 @@ impl Voters {
     }
 
     fn is_majority(&self, nodes: impl Iterator<Item = MemberId>) -> bool {
-        nodes.filter(|id| self.contains(*id)).count() >= self.needed()
+        nodes.filter(|id| self.contains(*id)).count() >= self.majority_size()
     }
 
     /// Until when a majority of this list's voters has a valid vote, given when each node's vote
@@ -57,7 +57,9 @@ impl Voters {
         let of_voters = ends.filter(|(id, _)| self.contains(*id));
         let mut ends: Vec<Time> = of_voters.map(|(_, until)| until).collect();
         ends.sort_unstable_by(|a, b| b.cmp(a));
-        ends.get(self.needed() - 1).copied().unwrap_or(Time::ZERO)
+        ends.get(self.majority_size() - 1)
+            .copied()
+            .unwrap_or(Time::ZERO)
     }
 }
 
@@ -90,7 +92,7 @@ impl OwnLists {
     /// This node's present and recent lists of voters, except the one that equals the `candidate`'s
     /// list. This node's vote counts only together with a majority of each of them (R20 of
     /// `PROTOCOL.md`).
-    pub(super) fn other_than(&self, candidate: &Voters, now: Time) -> Vec<Voters> {
+    pub(super) fn lists_other_than(&self, candidate: &Voters, now: Time) -> Vec<Voters> {
         let recent = self.former.iter().filter(|(_, until)| now < *until);
         let lists = recent.map(|(list, _)| list).chain([&self.current]);
         lists.filter(|list| *list != candidate).cloned().collect()
@@ -153,7 +155,7 @@ impl KnownLists {
         };
         let (up_to_date, lagging): (Vec<_>, Vec<_>) =
             self.own.ids().iter().copied().partition(is_up_to_date);
-        if up_to_date.len() < self.own.needed() {
+        if up_to_date.len() < self.own.majority_size() {
             return Err(ChangeError::Unfinished { lagging });
         }
         // A node that has missed a change may always follow the majority.
@@ -165,7 +167,7 @@ impl KnownLists {
         let (voting, absent): (Vec<_>, Vec<_>) = new.ids().iter().copied().partition(votes);
         if let Some(added) = absent.iter().find(|id| !self.own.contains(**id)) {
             Err(ChangeError::NewVoterAbsent(*added))
-        } else if voting.len() < new.needed() {
+        } else if voting.len() < new.majority_size() {
             Err(ChangeError::NoMajority { absent })
         } else {
             Ok(())

@@ -61,7 +61,7 @@ pub(super) struct Vote {
 impl Votes {
     /// Gives this node's vote for the address to node `to` until `until`, or renews it. Returns
     /// `false` if the vote is still promised to another node, or to an earlier daemon of that node.
-    pub(super) fn promise(
+    pub(super) fn try_promise(
         &mut self,
         to: MemberId,
         incarnation: Incarnation,
@@ -128,7 +128,7 @@ impl Votes {
     pub(super) fn set_intent(&mut self, intent: Intent, hold: (VipId, u32), now: Time) -> Intent {
         let before = self.request.map_or(Intent::None, |request| request.intent);
         if intent == Intent::None {
-            self.clear();
+            self.clear_request_and_grants();
         } else {
             let since = self.request.map_or(now, |request| request.since);
             self.request = Some(OwnRequest {
@@ -142,7 +142,7 @@ impl Votes {
 
     /// The VIP and the term (number of the hold) for which this node requests votes on the address.
     /// `None` if it requests none.
-    pub(super) fn requested_for(&self) -> Option<(VipId, u32)> {
+    pub(super) fn requested_vip_and_term(&self) -> Option<(VipId, u32)> {
         self.request.map(|request| request.hold)
     }
 
@@ -178,7 +178,7 @@ impl Votes {
         self.request = self.request.map(|request| OwnRequest { since, ..request });
     }
 
-    pub(super) fn clear(&mut self) {
+    pub(super) fn clear_request_and_grants(&mut self) {
         self.received.clear();
         self.request = None;
     }

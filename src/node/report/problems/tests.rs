@@ -8,7 +8,7 @@ use crate::setup::{Node, example};
 use chinthe_core::{
     Advertisement, CheckFailure, CommandFailure, Incarnation, Input, LastLines, LastSeen,
     LinkState, Mac, Message, Override, OverrideTarget, OverrideValue, ResolvedAddress, Stamp, Time,
-    VipAdvertisement, ideal_answer,
+    VipAdvertisement, ideal_guard_reply,
 };
 use chinthe_report::status::{self, Outage, ProblemText, Status};
 use chinthe_report::telemetry::{Metrics, VERSION};
@@ -132,7 +132,7 @@ impl Pair {
         let Snapshot { core, now, .. } = &mut self.own;
         core.handle(input, *now);
         while let Some(output) = core.poll_output() {
-            if let Some(input) = ideal_answer(&output) {
+            if let Some(input) = ideal_guard_reply(&output) {
                 core.handle(input, *now);
             }
         }
@@ -148,7 +148,7 @@ impl Pair {
                 self.sequence += 1;
                 let message = Message::Advertisement(Advertisement {
                     sequence: self.sequence,
-                    wall_clock: wall_clock(),
+                    wall_clock: wall_clock_unix_ms(),
                     ..other
                 });
                 self.handle(Input::Received {
@@ -237,7 +237,7 @@ impl Pair {
     }
 
     fn set_override(&mut self, target: OverrideTarget, value: OverrideValue) {
-        let stamp: Stamp = self.own.core.overrides().stamp(0, member_id("ha1"));
+        let stamp: Stamp = self.own.core.overrides().next_stamp(0, member_id("ha1"));
         let entry = Override {
             value,
             stamp,
@@ -248,7 +248,7 @@ impl Pair {
     }
 
     fn found(&self) -> Vec<Problem> {
-        find(&self.own, &self.traffic, &self.counters)
+        find_problems(&self.own, &self.traffic, &self.counters)
     }
 
     fn problems(&self) -> Vec<ProblemText> {
@@ -266,7 +266,11 @@ impl Pair {
         let backend = backends.find(|backend| backend.id() == id).unwrap();
         let endpoint = (backend.endpoints()[0].address().unwrap(), id).into();
         for _ in 0..seconds {
-            let streak = self.counters.streaks.entry(endpoint).or_default();
+            let streak = self
+                .counters
+                .unanswered_streaks
+                .entry(endpoint)
+                .or_default();
             streak.connections += unanswered;
             if bytes > 0 {
                 streak.number += 1;
@@ -275,7 +279,8 @@ impl Pair {
             self.run_for(1);
             let config = &self.own.node.config;
             self.traffic.update(&self.counters, self.own.now);
-            self.traffic.forget_unused(&self.own.core, config);
+            self.traffic
+                .reset_stale_unanswered_counts(&self.own.core, config);
         }
     }
 
@@ -303,7 +308,7 @@ impl Pair {
 
     fn first_line(&self) -> String {
         self.own
-            .status(&self.counters, &self.found(), self.own.now)
+            .build_status(&self.counters, &self.found(), self.own.now)
             .verdict()
             .1
     }
@@ -536,7 +541,7 @@ fn a_reply_that_fails_a_check_for_one_node_shows_another_role() {
     ] {
         let mut pair = Pair::with(&[("path_check", check)]);
         pair.check(1, Some(&failure));
-        let status = pair.own.status(&pair.counters, &[], pair.own.now);
+        let status = pair.own.build_status(&pair.counters, &[], pair.own.now);
         assert_eq!(
             status.services[0].backends[0].has_other_role,
             has_other_role
@@ -677,16 +682,16 @@ fn a_stop_and_a_drain_are_notes_and_only_the_missing_spare_is_a_problem() {
 
 #[test]
 fn a_new_node_does_not_know_the_cluster_before_a_missing_node_is_reported() {
-    assert!(knows_cluster(&Pair::new().own));
+    assert!(can_judge_cluster_health(&Pair::new().own));
     let mut pair = Pair::with(&[THIRD_NODE]);
     pair.run_for(3);
     assert_eq!(
         pair.own.now.since(Time::ZERO),
         ProblemKind::MemberMissing.delay()
     );
-    assert!(!knows_cluster(&pair.own));
+    assert!(!can_judge_cluster_health(&pair.own));
     pair.run_for(5);
-    assert!(knows_cluster(&pair.own));
+    assert!(can_judge_cluster_health(&pair.own));
 }
 
 #[test]
@@ -764,9 +769,11 @@ fn a_missing_node_is_reported_once_with_the_reason_if_there_is_one() {
         ),
     ] {
         for at in [Time::ZERO, pair.own.now] {
-            pair.own
-                .incidents
-                .record_rejected(([192, 168, 56, 23], 7780).into(), reject, at);
+            pair.own.incidents.record_rejected_datagram(
+                ([192, 168, 56, 23], 7780).into(),
+                reject,
+                at,
+            );
         }
         assert_eq!(pair.messages(), [expected]);
     }
@@ -819,7 +826,9 @@ fn a_client_reads_the_whole_status_from_the_json() {
         .entry(backend_id("myweb", "web2"))
         .or_default()
         .connect_failures[2] = 4;
-    let status = pair.own.status(&counters, &pair.found(), pair.own.now);
+    let status = pair
+        .own
+        .build_status(&counters, &pair.found(), pair.own.now);
     let json = serde_json::to_string(&status).expect("JSON has all types");
     assert_eq!(
         serde_json::from_str::<Status>(&json).expect("it is a status"),
@@ -890,7 +899,7 @@ fn a_full_backend_that_has_turned_a_client_away_is_a_problem_until_a_place_is_fr
     pair.relay("web1", 1, 0, 0);
     assert_eq!(pair.kinds(), [""; 0]);
     let Snapshot { incidents, now, .. } = &mut pair.own;
-    incidents.record_turned_away(service_id("myweb"), *now);
+    incidents.record_unserved_client(service_id("myweb"), *now);
     pair.relay("web1", 30, 0, 0);
     assert_eq!(pair.kinds(), ["service_without_backend"]);
     assert!(pair.messages()[0].contains("for some clients"));
@@ -916,7 +925,7 @@ fn a_backend_with_a_name_is_full_only_if_all_its_addresses_are() {
         }
         pair.relay("web1", 5, 0, 0);
         let Snapshot { incidents, now, .. } = &mut pair.own;
-        incidents.record_turned_away(service_id("myweb"), *now);
+        incidents.record_unserved_client(service_id("myweb"), *now);
         pair.relay("web1", 10, 0, 0);
         pair.kinds().contains(&"service_without_backend")
     });
@@ -934,7 +943,7 @@ fn keeps_reporting_full_backend(replacement: (&str, &str), change: impl FnOnce(&
     change(&mut pair);
     pair.relay("web1", 5, 0, 0);
     let Snapshot { incidents, now, .. } = &mut pair.own;
-    incidents.record_turned_away(service_id("myweb"), *now);
+    incidents.record_unserved_client(service_id("myweb"), *now);
     pair.relay("web1", 10, 0, 0);
     pair.kinds().contains(&"service_without_backend")
 }
@@ -997,7 +1006,7 @@ fn a_backend_that_got_no_client_is_not_blamed() {
     let mut pair = Pair::with(&[("name = 'web2'", "name = 'web2'\nbackup = true")]);
     pair.connect(1, false);
     let Snapshot { incidents, now, .. } = &mut pair.own;
-    incidents.record_turned_away(service_id("myweb"), *now);
+    incidents.record_unserved_client(service_id("myweb"), *now);
     assert_eq!(
         pair.messages(),
         [
@@ -1014,7 +1023,7 @@ fn a_backend_that_got_no_client_is_not_blamed() {
 fn a_port_is_closed_only_if_all_nodes_that_check_it_say_so() {
     use chinthe_report::status::{CheckedPath, PathError, PathFault};
     let pair = Pair::new();
-    let mut status = pair.own.status(&pair.counters, &[], pair.own.now);
+    let mut status = pair.own.build_status(&pair.counters, &[], pair.own.now);
     status.vips[0].path_checks =
         [("ha2".into(), Verdict::Down), ("ha3".into(), Verdict::Down)].into();
     let fails = |service: &str, error| Problem::PathFails {
@@ -1031,7 +1040,7 @@ fn a_port_is_closed_only_if_all_nodes_that_check_it_say_so() {
     let config = &pair.own.node.config;
     let outage = |problems: &[(&str, &Problem)]| {
         let mut status = status.clone();
-        crate::report::outages::judge(&mut status, config, problems);
+        crate::report::outages::set_outages(&mut status, config, problems);
         status.services[0].outage
     };
     for (error, expected) in [
@@ -1065,7 +1074,7 @@ fn each_member_is_shown_with_its_own_facts() {
         .insert("ha2".into(), vec![2]);
     pair.set_node("ha1", AdminState::Drain);
     pair.run_for(1);
-    let status = pair.own.status(&pair.counters, &[], pair.own.now);
+    let status = pair.own.build_status(&pair.counters, &[], pair.own.now);
     let own = status::Member {
         name: "ha1".into(),
         address: "192.168.56.21".into(),
@@ -1143,7 +1152,7 @@ fn an_outage_counts_each_vip_of_the_service_and_no_other_vip_node_or_service() {
             }],
             ..Status::default()
         };
-        crate::report::outages::judge(&mut status, &config, problems);
+        crate::report::outages::set_outages(&mut status, &config, problems);
         status.services[0].outage
     };
     let problems = |service: &str| {

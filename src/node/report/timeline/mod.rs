@@ -77,7 +77,8 @@ impl Timeline {
             messages,
         };
         let run = async move {
-            task.replica.inherit(&lines.await.unwrap_or_default());
+            task.replica
+                .add_inherited_events(&lines.await.unwrap_or_default());
             task.run(received, publish).await;
         };
         (timeline, run)
@@ -85,7 +86,7 @@ impl Timeline {
 
     /// Passes the events of the previous daemon in an upgrade, one line of JSON each, to the
     /// timeline's task, which then starts. Only the first call has an effect.
-    pub(crate) fn inherit(&mut self, lines: String) {
+    pub(crate) fn inherit_events(&mut self, lines: String) {
         // The send fails only if the background thread has ended.
         let _ = self.inherited.take().map(|inherited| inherited.send(lines));
     }
@@ -97,7 +98,7 @@ impl Timeline {
         let peers = running.filter_map(|entry| {
             Some(Peer {
                 address: entry.address,
-                fingerprint: gossip_keys::events_fingerprint(&entry.values)?,
+                fingerprint: gossip_keys::parse_events_fingerprint(&entry.values)?,
                 is_live: entry.live,
             })
         });
@@ -106,7 +107,12 @@ impl Timeline {
 
     /// Queues a peer's message for the timeline's task, or drops it if the queue is full. `ahead`
     /// is how far the peer's wall clock is ahead of this node's. Never blocks.
-    pub(crate) fn receive(&self, from: SocketAddr, message: Vec<u8>, ahead: SignedDuration) {
+    pub(crate) fn queue_peer_message(
+        &self,
+        from: SocketAddr,
+        message: Vec<u8>,
+        ahead: SignedDuration,
+    ) {
         // See `QUEUE_MESSAGES`.
         let _ = self.messages.try_send(Received {
             from,
@@ -138,21 +144,21 @@ impl Task {
         loop {
             tokio::select! {
                 Some(record) = self.own.queue.recv() => {
-                    self.store(record);
+                    self.store_own_event(record);
                     self.store_queued_events();
                 }
-                Some(received) = messages.recv() => self.answer(&received),
+                Some(received) = messages.recv() => self.handle_peer_message(&received),
                 () = sleep_until(may_push_at), if self.replica.has_events_to_push() => {
                     may_push_at = Instant::now() + PUSH_INTERVAL;
-                    self.push();
+                    self.push_new_events();
                 }
                 _ = ticks.tick() => {
-                    self.follow_clock();
+                    self.compensate_clock_step();
                     self.own.refill();
-                    self.request_events();
+                    self.request_missing_events();
                     let fingerprint = self.replica.fingerprint();
                     if published.replace(fingerprint) != Some(fingerprint) {
-                        publish(gossip_keys::events_value(fingerprint));
+                        publish(gossip_keys::events_fingerprint_value(fingerprint));
                     }
                 }
             }
@@ -161,20 +167,20 @@ impl Task {
 
     fn store_queued_events(&mut self) {
         while let Ok(record) = self.own.queue.try_recv() {
-            self.store(record);
+            self.store_own_event(record);
         }
     }
 
-    fn store(&mut self, mut record: Record) {
-        self.follow_clock();
+    fn store_own_event(&mut self, mut record: Record) {
+        self.compensate_clock_step();
         // The clock may have been set back while the event was in the queue.
         record.at = record.at.min(Timestamp::now());
-        self.replica.add_own(record);
+        self.replica.add_own_event(record);
     }
 
     /// Detects a step of this node's wall clock, and shifts the times of the stored events by the
     /// same amount, so that new events still sort after them.
-    fn follow_clock(&mut self) {
+    fn compensate_clock_step(&mut self) {
         let before = Instant::now();
         let (wall, now) = (Timestamp::now(), Instant::now());
         // A pause of this thread between the two clocks would look like a step.
@@ -189,8 +195,8 @@ impl Task {
         }
     }
 
-    fn answer(&mut self, received: &Received) {
-        self.follow_clock();
+    fn handle_peer_message(&mut self, received: &Received) {
+        self.compensate_clock_step();
         let Received {
             from,
             message,
@@ -206,14 +212,14 @@ impl Task {
         if (now.as_duration() - sent_at + *ahead).abs() > LONGEST_TRANSIT {
             return;
         }
-        if let Some(answer) = self.replica.receive(*from, message, *ahead, now) {
-            self.send(&answer, &[*from]);
+        if let Some(answer) = self.replica.handle_message(*from, message, *ahead, now) {
+            self.send_with_timestamp(&answer, &[*from]);
         }
     }
 
     /// Sends a message to the `recipients`, prefixed with the send time on the wall clock that its
     /// events refer to: microseconds since the epoch, in eight bytes, little-endian.
-    fn send(&self, message: &[u8], recipients: &[SocketAddr]) {
+    fn send_with_timestamp(&self, message: &[u8], recipients: &[SocketAddr]) {
         let (wall, woke_at) = self.clocks;
         let elapsed = SignedDuration::try_from(woke_at.elapsed()).unwrap_or_default();
         let sent_at = wall.checked_add(elapsed).unwrap_or(wall).as_microsecond();
@@ -221,22 +227,22 @@ impl Task {
         self.sender.send(&bytes, recipients);
     }
 
-    fn push(&mut self) {
+    fn push_new_events(&mut self) {
         let peers = self
             .peers
             .borrow()
             .iter()
             .map(|peer| peer.address)
             .collect::<Vec<_>>();
-        let push = self.replica.next_push();
-        self.send(&push, &peers);
+        let push = self.replica.take_next_push_message();
+        self.send_with_timestamp(&push, &peers);
     }
 
-    fn request_events(&mut self) {
+    fn request_missing_events(&mut self) {
         let peers = self.peers.borrow().clone();
         let random = usize::from_le_bytes(random());
-        if let Some((peer, request)) = self.replica.next_request(&peers, random) {
-            self.send(&request, &[peer]);
+        if let Some((peer, request)) = self.replica.next_catch_up_request(&peers, random) {
+            self.send_with_timestamp(&request, &[peer]);
         }
     }
 }
@@ -247,7 +253,7 @@ impl Drop for Task {
     fn drop(&mut self) {
         self.store_queued_events();
         while self.replica.has_events_to_push() {
-            self.push();
+            self.push_new_events();
         }
     }
 }

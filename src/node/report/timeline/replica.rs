@@ -87,19 +87,19 @@ impl Replica {
     }
 
     /// Adds the events of the old daemon in an upgrade, one line of JSON each.
-    pub(super) fn inherit(&mut self, lines: &str) {
+    pub(super) fn add_inherited_events(&mut self, lines: &str) {
         let read = |line: &str| Record::read(serde_json::from_str(line).ok()?);
         for record in lines.lines().filter_map(read) {
             // A daemon of version 0.6.0 has only its own events, and doesn't number them.
             if record.position().is_some() {
                 self.log.push(record);
             } else {
-                self.add_own(record);
+                self.add_own_event(record);
             }
         }
     }
 
-    pub(super) fn add_own(&mut self, mut record: Record) {
+    pub(super) fn add_own_event(&mut self, mut record: Record) {
         for value in record.fields.values_mut() {
             if let Value::String(text) = value {
                 *text = text.chars().take(MAX_TEXT_LENGTH).collect();
@@ -124,7 +124,7 @@ impl Replica {
 
     /// Encodes the next batch of this node's unsent events as a message for all peers, and records
     /// them as sent.
-    pub(super) fn next_push(&mut self) -> Vec<u8> {
+    pub(super) fn take_next_push_message(&mut self) -> Vec<u8> {
         let is_new = |run, sequence| run == self.run && sequence > self.pushed;
         let (records, has_more) = self.log.select(is_new, MAX_BATCH_LENGTH);
         self.pushed = match records.last().and_then(Record::position) {
@@ -139,7 +139,7 @@ impl Replica {
     /// Chooses one of the `peers` that may have events which this node lacks, and returns its
     /// address with an encoded request for them. `random` makes the choice. `None` if there is no
     /// such peer.
-    pub(super) fn next_request(
+    pub(super) fn next_catch_up_request(
         &mut self,
         peers: &[Peer],
         random: usize,
@@ -156,16 +156,16 @@ impl Replica {
             candidates.retain(|peer| peer.is_live);
         }
         let peer = candidates.get(random.checked_rem(candidates.len())?)?;
-        Some((peer.address, self.request()))
+        Some((peer.address, self.encode_request()))
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn encode_request(&self) -> Vec<u8> {
         encode(&Message::Request(self.log.versions()))
     }
 
     /// Handles a peer's message: stores the events in it, or answers a request. `ahead` is how far
     /// the peer's wall clock is ahead of this node's. Returns the message to send back, if any.
-    pub(super) fn receive(
+    pub(super) fn handle_message(
         &mut self,
         from: SocketAddr,
         message: &[u8],
@@ -174,14 +174,14 @@ impl Replica {
     ) -> Option<Vec<u8>> {
         match serde_json::from_slice(message).ok()? {
             Message::Push(events) => {
-                let records = read_events(events, ahead, now);
+                let records = parse_peer_events(events, ahead, now);
                 let (run, first) = records.first()?.position()?;
                 let last = self.log.versions().get(&run).copied().unwrap_or(0);
                 // An earlier push is missing. The version vector can't describe a gap.
                 if first > last.saturating_add(1) {
-                    return Some(self.request());
+                    return Some(self.encode_request());
                 }
-                self.add_foreign(records);
+                self.add_peer_events(records);
                 None
             }
             Message::Request(versions) => {
@@ -200,17 +200,17 @@ impl Replica {
                 has_more,
             } => {
                 let before = self.fingerprint();
-                self.add_foreign(read_events(events, ahead, now));
+                self.add_peer_events(parse_peer_events(events, ahead, now));
                 if !has_more {
                     self.fetched.insert(from, fingerprint);
                 }
                 // Without progress, another peer has sent the same events, and continues.
-                (has_more && self.fingerprint() != before).then(|| self.request())
+                (has_more && self.fingerprint() != before).then(|| self.encode_request())
             }
         }
     }
 
-    fn add_foreign(&self, records: Vec<Record>) {
+    fn add_peer_events(&self, records: Vec<Record>) {
         for record in records {
             if record.position().is_some_and(|(run, _)| run != self.run) {
                 self.log.push(record);
@@ -225,11 +225,11 @@ fn encode(message: &Message) -> Vec<u8> {
 
 /// Parses the events from a peer, drops the invalid ones, and converts their times to this node's
 /// wall clock. `ahead` is how far the peer's clock is ahead.
-fn read_events(events: Vec<Document>, ahead: SignedDuration, now: Timestamp) -> Vec<Record> {
+fn parse_peer_events(events: Vec<Document>, ahead: SignedDuration, now: Timestamp) -> Vec<Record> {
     let read = |event: Document| {
         let fields = event.into_iter().filter_map(|(name, value)| match value {
-            Value::String(text) => Some((printable(&name), printable(&text).into())),
-            Value::Bool(_) | Value::Number(_) => Some((printable(&name), value)),
+            Value::String(text) => Some((sanitize_text(&name), sanitize_text(&text).into())),
+            Value::Bool(_) | Value::Number(_) => Some((sanitize_text(&name), value)),
             Value::Null | Value::Array(_) | Value::Object(_) => None,
         });
         let mut record = Record::read(fields.collect())?;
@@ -243,7 +243,7 @@ fn read_events(events: Vec<Document>, ahead: SignedDuration, now: Timestamp) -> 
 
 /// Truncates a text to `MAX_TEXT_LENGTH` characters, and replaces each that is not printable ASCII
 /// with `?`, as in the values of gossip.
-fn printable(text: &str) -> String {
+fn sanitize_text(text: &str) -> String {
     let filter = |c: char| {
         if c == ' ' || c.is_ascii_graphic() {
             c

@@ -12,7 +12,7 @@ use crate::guard::interfaces::Interfaces;
 use crate::guard::kernel::Batch;
 use crate::guard::reporter::Reporter;
 use chinthe_core::Time;
-use chinthe_core::guard::{GuardedVip, Report, count_recent};
+use chinthe_core::guard::{GuardedVip, Report, record_and_count_recent};
 
 /// If other programs add a VIP's address more than `MAX_REMOVALS` times within `REMOVAL_PERIOD`,
 /// the guard waits for that period before it removes the address again.
@@ -50,14 +50,14 @@ impl ForeignAddresses {
         }
         let all = match self
             .reporter
-            .wait_for(interfaces.kernel.all_addresses())
+            .await_with_heartbeats(interfaces.kernel.all_addresses())
             .await
         {
             Ok(all) => all,
             Err(error) => {
                 return self
                     .reporter
-                    .trouble(format!("can't list the addresses: {error}"));
+                    .report_trouble(format!("can't list the addresses: {error}"));
             }
         };
         for address in all.iter().filter(|address| !address.is_lease) {
@@ -69,8 +69,8 @@ impl ForeignAddresses {
                 continue;
             };
             if vips[vip].is_held(now())
-                && address.is_single()
-                && address.interface == interfaces.of(vip).index()
+                && address.has_host_prefix()
+                && address.interface == interfaces.interface_of_vip(vip).index()
             {
                 // Keep a /32 or /128 of a held VIP on its own interface: the next renewal turns it
                 // into a lease.
@@ -79,17 +79,22 @@ impl ForeignAddresses {
             // Removing the foreign address is safe even on the holder: the guard's own copy of the
             // address stays, so connections continue.
             let removed =
-                if count_recent(&mut self.additions[vip], REMOVAL_PERIOD, now()) > MAX_REMOVALS {
+                if record_and_count_recent(&mut self.additions[vip], REMOVAL_PERIOD, now())
+                    > MAX_REMOVALS
+                {
                     self.check_at.get_or_insert(now() + REMOVAL_PERIOD);
                     false
                 } else {
                     let mut batch = Batch::default();
                     batch.remove_foreign(address, &all);
-                    let refused = self.reporter.wait_for(interfaces.kernel.apply(batch)).await;
-                    self.reporter.refused_addresses("remove", &refused);
+                    let refused = self
+                        .reporter
+                        .await_with_heartbeats(interfaces.kernel.apply(batch))
+                        .await;
+                    self.reporter.report_refused_addresses("remove", &refused);
                     refused.is_empty()
                 };
-            self.reporter.add(&Report::ForeignVip {
+            self.reporter.queue_report(&Report::ForeignVip {
                 vip: vips[vip].config.id,
                 address: format!("{}/{}", address.ip, address.prefix),
                 interface: rustix::net::netdevice::index_to_name(socket, address.interface)

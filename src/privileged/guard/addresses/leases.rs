@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use tokio::task::JoinHandle;
 
 use crate::clock::now;
-use crate::guard::firewall::ring::next_hop;
+use crate::guard::firewall::ring::synthetic_next_hop_address;
 use crate::guard::interfaces::{Interfaces, Update};
 use crate::guard::kernel::tunnel::{self, ANCHOR};
 use crate::guard::kernel::{ANY_ROUTE, Batch, LOOPBACK, Refusals, Routes};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::{KernelError, Reporter};
-use crate::netlink::requests::task_result;
+use crate::netlink::requests::await_optional_task;
 use chinthe_config::Route;
 use chinthe_core::Mac;
 use chinthe_core::guard::{Guard, GuardEvent, InterfaceIndex, Part, Report, VipIndex};
@@ -62,35 +62,40 @@ impl Leases {
         }
     }
 
-    pub(crate) fn addresses(&self, vip: VipIndex) -> &[IpAddr] {
+    pub(crate) fn leased_addresses(&self, vip: VipIndex) -> &[IpAddr] {
         &self.vips[vip].addresses
     }
 
-    pub(crate) async fn add(
+    pub(crate) async fn add_addresses(
         &mut self,
         vips: &[VipIndex],
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) {
-        let batch = self.lease(vips, guard, interfaces);
-        self.apply("add", batch, guard, interfaces).await;
+        let batch = self.build_lease_batch(vips, guard, interfaces);
+        self.apply_and_report("add", batch, guard, interfaces).await;
         // Wait until the last new IPv6 address has its local route. If the VIP were announced
         // earlier, clients would lose their first packets.
-        let mut added = vips.iter().flat_map(|vip| self.addresses(*vip));
+        let mut added = vips.iter().flat_map(|vip| self.leased_addresses(*vip));
         if let Some(IpAddr::V6(last)) = added.rfind(|address| address.is_ipv6()) {
             self.reporter
-                .wait_for(interfaces.kernel.await_local_route(*last))
+                .await_with_heartbeats(interfaces.kernel.await_local_route(*last))
                 .await;
         }
     }
 
     /// Starts to renew the lifetimes of these VIPs' addresses and routes. The guard's loop
     /// continues while the kernel works.
-    pub(crate) fn renew(&mut self, vips: &[VipIndex], guard: &mut Guard, interfaces: &Interfaces) {
+    pub(crate) fn start_renewal(
+        &mut self,
+        vips: &[VipIndex],
+        guard: &mut Guard,
+        interfaces: &Interfaces,
+    ) {
         if vips.is_empty() {
-            self.report_route(None);
+            self.report_route_refusal(None);
         } else {
-            let batch = self.lease(vips, guard, interfaces);
+            let batch = self.build_lease_batch(vips, guard, interfaces);
             self.renewal = Some(tokio::spawn(interfaces.kernel.apply(batch)));
         }
     }
@@ -98,49 +103,62 @@ impl Leases {
     /// Waits for the running renewal of the leases, and reports its result. Never returns if none
     /// is running.
     pub(crate) async fn await_renewal(&mut self, guard: &mut Guard) {
-        let mut refused = task_result(&mut self.renewal).await;
-        self.report_route(refused.remove(&ANY_ROUTE).map(|error| error.to_string()));
+        let mut refused = await_optional_task(&mut self.renewal).await;
+        self.report_route_refusal(refused.remove(&ANY_ROUTE).map(|error| error.to_string()));
         self.reporter
-            .refused_addresses("renew the lease of", &refused);
-        guard.handle(GuardEvent::Renewed(vips_with(&refused, guard)), now());
+            .report_refused_addresses("renew the lease of", &refused);
+        guard.handle(
+            GuardEvent::Renewed(vips_with_refused_address(&refused, guard)),
+            now(),
+        );
     }
 
-    fn report_route(&mut self, refusal: Option<String>) {
+    fn report_route_refusal(&mut self, refusal: Option<String>) {
         if refusal != self.refused_route {
             self.reporter
-                .add(&Report::Rejected(Part::Routes, refusal.clone()));
+                .queue_report(&Report::Rejected(Part::Routes, refusal.clone()));
             self.refused_route = refusal;
         }
     }
 
     /// Builds the batch that adds the addresses and routes of these VIPs, or renews their leases.
-    fn lease(&mut self, vips: &[VipIndex], guard: &mut Guard, interfaces: &Interfaces) -> Batch {
-        let mut batch = Batch::with_lease(guard.timing().lease());
+    fn build_lease_batch(
+        &mut self,
+        vips: &[VipIndex],
+        guard: &mut Guard,
+        interfaces: &Interfaces,
+    ) -> Batch {
+        let mut batch = Batch::with_lease(guard.timing().address_lifetime());
         if let Some(routed) = vips.iter().find(|vip| guard.vips()[**vip].config.is_routed) {
-            tunnel::lease_anchor(&mut batch, interfaces.of(*routed).index());
+            tunnel::lease_placeholder_address(
+                &mut batch,
+                interfaces.interface_of_vip(*routed).index(),
+            );
         }
         for at in vips.iter().copied() {
             let vip = &guard.vips()[at];
             let lease = &mut self.vips[at];
-            let interface = interfaces.of(at);
+            let interface = interfaces.interface_of_vip(at);
             let mut addresses = vip.config.addresses.clone();
             // Leave out the addresses for which the interface is unusable, unless that is all of
             // them. In that case it is about to lose the VIP, or to get its own addresses back.
             if (!vip.is_hidden || vip.config.is_routed)
-                && addresses.iter().any(|address| interface.can_have(*address))
+                && addresses
+                    .iter()
+                    .any(|address| interface.is_usable_for_address(*address))
             {
-                addresses.retain(|address| interface.can_have(*address));
+                addresses.retain(|address| interface.is_usable_for_address(*address));
             }
             for address in &addresses {
                 match (vip.is_hidden, vip.config.is_routed) {
-                    (false, _) => batch.lease(interface.index(), *address),
+                    (false, _) => batch.lease_address(interface.index(), *address),
                     (true, false) => batch.lease_on_loopback(*address),
                     (true, true) => {
-                        tunnel::accept(&mut batch, interface.index(), *address);
+                        tunnel::add_local_route(&mut batch, interface.index(), *address);
                         if vip.is_routed_without_hold() {
-                            batch.lease(interface.index(), *address);
+                            batch.lease_address(interface.index(), *address);
                         } else {
-                            batch.remove(interface.index(), *address);
+                            batch.remove_address(interface.index(), *address);
                         }
                     }
                 }
@@ -152,11 +170,11 @@ impl Leases {
                 .filter(|(address, _)| !interface.reaches_subnet_of(*address));
             let subnets: Vec<Route> = subnets.map(Route::to_subnet).collect();
             self.routes
-                .add(vip, &addresses, &subnets, interface.index(), &mut batch);
+                .add_vip_routes(vip, &addresses, &subnets, interface.index(), &mut batch);
             let has_grown = addresses.len() > lease.addresses.len();
             lease.addresses = addresses;
-            lease.route_to(
-                vip.ring().next,
+            lease.update_next_hop(
+                vip.ring_position().next,
                 vip.config.is_routed,
                 interface.index(),
                 &mut batch,
@@ -168,7 +186,7 @@ impl Leases {
         batch
     }
 
-    pub(crate) async fn remove(
+    pub(crate) async fn remove_addresses(
         &self,
         vips: &[VipIndex],
         guard: &mut Guard,
@@ -177,23 +195,27 @@ impl Leases {
         let mut batch = Batch::default();
         for vip in vips {
             self.routes
-                .remove(&guard.vips()[*vip].config, false, &mut batch);
+                .remove_vip_routes(&guard.vips()[*vip].config, false, &mut batch);
         }
         // Keep the addresses of a routed VIP whose route has to stay announced without a hold.
         let vips = vips
             .iter()
             .filter(|vip| !guard.vips()[**vip].is_routed_without_hold());
-        for (vip, interface) in
-            vips.map(|vip| (&guard.vips()[*vip].config, interfaces.of(*vip).index()))
-        {
+        for (vip, interface) in vips.map(|vip| {
+            (
+                &guard.vips()[*vip].config,
+                interfaces.interface_of_vip(*vip).index(),
+            )
+        }) {
             vip.addresses
                 .iter()
-                .for_each(|address| batch.remove(interface, *address));
+                .for_each(|address| batch.remove_address(interface, *address));
             for (address, prefix) in &vip.subnets {
-                batch.disconnect(interface, *address, *prefix);
+                batch.remove_subnet_route(interface, *address, *prefix);
             }
         }
-        self.apply("remove", batch, guard, interfaces).await;
+        self.apply_and_report("remove", batch, guard, interfaces)
+            .await;
     }
 
     pub(crate) async fn remove_from_loopback(
@@ -203,31 +225,46 @@ impl Leases {
         interfaces: &Interfaces,
     ) {
         let mut batch = Batch::default();
-        for (vip, interface) in vips
-            .iter()
-            .map(|vip| (&guard.vips()[*vip], interfaces.of(*vip).index()))
-        {
-            self.routes.remove(&vip.config, true, &mut batch);
+        for (vip, interface) in vips.iter().map(|vip| {
+            (
+                &guard.vips()[*vip],
+                interfaces.interface_of_vip(*vip).index(),
+            )
+        }) {
+            self.routes.remove_vip_routes(&vip.config, true, &mut batch);
             for address in vip.config.addresses.iter().copied() {
                 if !vip.config.is_routed {
-                    batch.remove(LOOPBACK, address);
+                    batch.remove_address(LOOPBACK, address);
                     continue;
                 }
                 if !vip.has_hold() {
-                    batch.remove(interface, address);
+                    batch.remove_address(interface, address);
                 }
-                tunnel::stop_accepting(&mut batch, interface, address);
+                tunnel::remove_local_route(&mut batch, interface, address);
             }
         }
-        self.apply("remove", batch, guard, interfaces).await;
+        self.apply_and_report("remove", batch, guard, interfaces)
+            .await;
     }
 
-    async fn apply(&self, action: &str, batch: Batch, guard: &mut Guard, interfaces: &Interfaces) {
-        let mut refused = self.reporter.wait_for(interfaces.kernel.apply(batch)).await;
+    async fn apply_and_report(
+        &self,
+        action: &str,
+        batch: Batch,
+        guard: &mut Guard,
+        interfaces: &Interfaces,
+    ) {
+        let mut refused = self
+            .reporter
+            .await_with_heartbeats(interfaces.kernel.apply(batch))
+            .await;
         // Ignore a refused route here. The next renewal tries again and reports it.
         refused.remove(&ANY_ROUTE);
-        self.reporter.refused_addresses(action, &refused);
-        guard.handle(GuardEvent::Finished(vips_with(&refused, guard)), now());
+        self.reporter.report_refused_addresses(action, &refused);
+        guard.handle(
+            GuardEvent::Finished(vips_with_refused_address(&refused, guard)),
+            now(),
+        );
     }
 
     /// Removes what an earlier guard has left behind: the addresses and routes of `vips`, addresses
@@ -242,23 +279,29 @@ impl Leases {
             .kernel
             .all_addresses()
             .await
-            .map_err(KernelError::during("read the addresses"))?;
+            .map_err(KernelError::for_action("read the addresses"))?;
         let mut batch = Batch::default();
         self.routes.remove_former(&mut batch);
         for vip in vips {
             let guarded = &guard.vips()[*vip];
-            self.routes.remove(&guarded.config, false, &mut batch);
+            self.routes
+                .remove_vip_routes(&guarded.config, false, &mut batch);
             if !guarded.is_hidden {
-                self.routes.remove(&guarded.config, true, &mut batch);
+                self.routes
+                    .remove_vip_routes(&guarded.config, true, &mut batch);
                 if guarded.config.is_routed {
                     for address in &guarded.config.addresses {
-                        tunnel::stop_accepting(&mut batch, interfaces.of(*vip).index(), *address);
+                        tunnel::remove_local_route(
+                            &mut batch,
+                            interfaces.interface_of_vip(*vip).index(),
+                            *address,
+                        );
                     }
                 }
             }
             let is_foreign = |address: &IpAddr| {
                 all.iter()
-                    .any(|found| found.ip == *address && found.is_single() && !found.is_lease)
+                    .any(|found| found.ip == *address && found.has_host_prefix() && !found.is_lease)
             };
             // Remove the addresses even if they are absent: the kernel's reply shows whether the
             // guard has the permission to change addresses.
@@ -267,7 +310,9 @@ impl Leases {
                 .addresses
                 .iter()
                 .filter(|address| !is_foreign(address));
-            ours.for_each(|address| batch.remove(interfaces.of(*vip).index(), *address));
+            ours.for_each(|address| {
+                batch.remove_address(interfaces.interface_of_vip(*vip).index(), *address)
+            });
         }
         // Report a VIP that has none of its addresses: they expired or were removed while no guard
         // ran, so another node may have taken it. Skip that after a reload that has changed
@@ -284,7 +329,7 @@ impl Leases {
         }
         for found in all.iter().filter(|found| found.is_lease) {
             let vip = interfaces.vip_with(found.ip);
-            if vip.is_some_and(|vip| interfaces.of(vip).index() == found.interface) {
+            if vip.is_some_and(|vip| interfaces.interface_of_vip(vip).index() == found.interface) {
                 continue;
             }
             if let Some(vip) = vip
@@ -296,9 +341,9 @@ impl Leases {
                 // The earlier guard was draining this VIP, so the ring still passes its packets to
                 // this node.
                 guard.handle(GuardEvent::WasDraining(vip), now());
-                batch.remove(LOOPBACK, found.ip);
+                batch.remove_address(LOOPBACK, found.ip);
             } else if self.former_addresses.contains(&found.ip) {
-                batch.remove(found.interface, found.ip);
+                batch.remove_address(found.interface, found.ip);
             }
         }
         let mut refused = interfaces.kernel.apply(batch).await;
@@ -314,7 +359,7 @@ impl Leases {
 
     /// Checks the held VIPs after their interface `at` has changed, and tells the guard if
     /// addresses are missing or have to move.
-    pub(crate) async fn follow_interface(
+    pub(crate) async fn handle_interface_update(
         &self,
         at: InterfaceIndex,
         update: &Update,
@@ -333,10 +378,13 @@ impl Leases {
                 vip.config
                     .addresses
                     .iter()
-                    .for_each(|address| batch.remove(update.former_index, *address));
+                    .for_each(|address| batch.remove_address(update.former_index, *address));
             }
-            let refused = self.reporter.wait_for(interfaces.kernel.apply(batch)).await;
-            self.reporter.refused_addresses("remove", &refused);
+            let refused = self
+                .reporter
+                .await_with_heartbeats(interfaces.kernel.apply(batch))
+                .await;
+            self.reporter.report_refused_addresses("remove", &refused);
         }
         // Skip VIPs for which the interface is unusable, because the daemon releases those.
         for vip in interfaces
@@ -347,7 +395,7 @@ impl Leases {
                 guard.handle(GuardEvent::InterfaceChanged(vip), now());
             }
             if !self
-                .addresses(vip)
+                .leased_addresses(vip)
                 .iter()
                 .all(|address| update.present.contains(address))
             {
@@ -361,7 +409,13 @@ impl Lease {
     /// Adds the changes to `batch` that install a next hop for the node `next`, and remove the next
     /// hop of the previous one. That node gets the VIP's packets of connections that this node
     /// doesn't have.
-    fn route_to(&mut self, next: Option<Mac>, is_routed: bool, interface: u32, batch: &mut Batch) {
+    fn update_next_hop(
+        &mut self,
+        next: Option<Mac>,
+        is_routed: bool,
+        interface: u32,
+        batch: &mut Batch,
+    ) {
         let before = std::mem::replace(&mut self.next, next).filter(|before| Some(*before) != next);
         let versions = [IpAddr::is_ipv4, IpAddr::is_ipv6];
         for address in versions
@@ -372,19 +426,24 @@ impl Lease {
             // share their routes, so those use the tunnel's anchor address.
             let source = if is_routed { ANCHOR } else { address };
             if let Some(mac) = next {
-                batch.add_next_hop(interface, source, next_hop(address, mac), mac);
+                batch.add_next_hop(
+                    interface,
+                    source,
+                    synthetic_next_hop_address(address, mac),
+                    mac,
+                );
             }
             if let Some(mac) = before
                 && !is_routed
             {
-                batch.remove_next_hop(interface, source, next_hop(address, mac));
+                batch.remove_next_hop(interface, source, synthetic_next_hop_address(address, mac));
             }
         }
     }
 }
 
 /// The VIPs that have an address whose change the kernel has refused.
-fn vips_with(refused: &Refusals, guard: &Guard) -> Vec<VipIndex> {
+fn vips_with_refused_address(refused: &Refusals, guard: &Guard) -> Vec<VipIndex> {
     let has_one = |vip: &VipIndex| {
         guard.vips()[*vip]
             .config

@@ -14,7 +14,7 @@ use crate::guard::interfaces::Interfaces;
 use crate::guard::kernel::source_routing;
 use crate::guard::kernel::{Batch, Kernel, Neighbour, Refusals, Tables};
 use crate::guard::reporter::Reporter;
-use crate::netlink::requests::task_result;
+use crate::netlink::requests::await_optional_task;
 use chinthe_config::TUNNEL;
 use chinthe_core::{Mac, Time};
 
@@ -88,7 +88,7 @@ impl Routing {
                 .iter()
                 .filter(|interface| interface.name != TUNNEL);
             let vips = networks.map(|interface| (interface.index(), interface.vips.clone()));
-            let survey = survey(
+            let survey = read_tables_and_update_routing(
                 interfaces.kernel.clone(),
                 vips.collect(),
                 self.table_numbers.clone(),
@@ -100,7 +100,7 @@ impl Routing {
     /// Waits for the running read of the kernel's tables, and stores its result. Never returns if
     /// none is running.
     pub(crate) async fn await_result(&mut self) {
-        let result = task_result(&mut self.running).await;
+        let result = await_optional_task(&mut self.running).await;
         self.has_result = true;
         let failure = match result {
             Ok(survey) => {
@@ -116,23 +116,24 @@ impl Routing {
         if let Some(failure) = failure
             && !has_failed_before
         {
-            self.reporter.trouble(failure);
+            self.reporter.report_trouble(failure);
         }
     }
 
     /// Removes the source routing rules and their routing tables, when the guard ends.
-    pub(crate) async fn finish(&mut self, kernel: Kernel) {
+    pub(crate) async fn remove_source_routing_at_exit(&mut self, kernel: Kernel) {
         if self.running.is_some() {
             self.await_result().await;
         }
         if self.survey.has_rules {
             // If this fails, the next guard removes the rules.
-            let _ = survey(kernel, Vec::new(), self.table_numbers.clone()).await;
+            let _ = read_tables_and_update_routing(kernel, Vec::new(), self.table_numbers.clone())
+                .await;
         }
     }
 
     /// Whether the kernel's routing tables have been read at least once.
-    pub(crate) fn is_known(&self) -> bool {
+    pub(crate) fn has_read_tables(&self) -> bool {
         self.has_result
     }
 
@@ -157,7 +158,7 @@ impl Routing {
 
 /// Reads the kernel's tables, and adds and removes source routing entries as needed. `vips` has the
 /// index of each interface with the addresses of its VIPs.
-async fn survey(
+async fn read_tables_and_update_routing(
     kernel: Kernel,
     vips: Vec<(u32, Vec<IpAddr>)>,
     numbers: Range<u32>,
@@ -169,11 +170,11 @@ async fn survey(
         .zip(numbers.clone())
         .filter(|((index, _), _)| *index != 0)
     {
-        needed.append(&mut source_routing::needed(
+        needed.append(&mut source_routing::needed_entries(
             &tables, *interface, vips, table,
         ));
     }
-    let present = source_routing::present(&tables, &numbers);
+    let present = source_routing::installed_entries(&tables, &numbers);
     let mut batch = Batch::default();
     needed
         .difference(&present)

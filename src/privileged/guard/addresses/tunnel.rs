@@ -70,7 +70,7 @@ impl Tunnel {
         };
         let link = tunnel
             .reporter
-            .wait_for(kernel.link(TUNNEL))
+            .await_with_heartbeats(kernel.link(TUNNEL))
             .await
             .ok()
             .flatten();
@@ -79,16 +79,16 @@ impl Tunnel {
             .is_some_and(|link| link.mac == tunnel_mac(config.address));
         let mut batch = Batch::default();
         if !tunnel.vips.is_empty() && !is_own {
-            tunnel.replace(config.address, tables, &mut batch);
+            tunnel.recreate_interface(config.address, tables, &mut batch);
         } else if tunnel.vips.is_empty() && is_own && !config.former_addresses.is_empty() {
-            tunnel::remove(&mut batch);
+            tunnel::remove_tunnel_interface(&mut batch);
         }
         // Remove the tunnel's firewall rules only if its interface is gone or is being removed. An
         // interface that stays still needs their protection.
         if tunnel.vips.is_empty() && (link.is_none() || !batch.is_empty()) {
             tunnel.set_rules(None, tables);
         }
-        tunnel.apply(batch, kernel).await;
+        tunnel.apply_or_schedule_retry(batch, kernel).await;
         tunnel
     }
 
@@ -110,7 +110,11 @@ impl Tunnel {
 
     /// Recreates the tunnel interface or brings it up if necessary, and updates its peers. Returns
     /// whether the interface has changed.
-    pub(crate) async fn maintain(&mut self, interfaces: &Interfaces, tables: &mut Tables) -> bool {
+    pub(crate) async fn repair_and_update_peers(
+        &mut self,
+        interfaces: &Interfaces,
+        tables: &mut Tables,
+    ) -> bool {
         if self.vips.is_empty() || self.retry_at.is_some_and(|at| now() < at) {
             return false;
         }
@@ -125,8 +129,10 @@ impl Tunnel {
         // Recreate the interface if it is missing or has another MAC address. The MAC address is
         // derived from the node's address, which may have changed.
         let Some(link) = link.filter(|link| link.mac == tunnel_mac(interfaces.node)) else {
-            self.replace(interfaces.node, tables, &mut batch);
-            return self.apply(batch, &interfaces.kernel).await;
+            self.recreate_interface(interfaces.node, tables, &mut batch);
+            return self
+                .apply_or_schedule_retry(batch, &interfaces.kernel)
+                .await;
         };
         // Add all peers again: a new interface has none, and after a refusal some may be missing.
         if self.installed.0 != link.index || self.retry_at.is_some() {
@@ -146,26 +152,28 @@ impl Tunnel {
                 .for_each(|peer| tunnel::add_peer(&mut batch, link.index, *peer));
         }
         if !link.up {
-            tunnel::start(&mut batch);
+            tunnel::bring_tunnel_up(&mut batch);
         }
         (!batch.is_empty() || self.retry_at.is_some())
-            && self.apply(batch, &interfaces.kernel).await
+            && self
+                .apply_or_schedule_retry(batch, &interfaces.kernel)
+                .await
             && !link.up
     }
 
     pub(crate) async fn remove(&self, kernel: &Kernel) {
         if !self.vips.is_empty() {
             let mut batch = Batch::default();
-            tunnel::remove(&mut batch);
+            tunnel::remove_tunnel_interface(&mut batch);
             kernel.apply(batch).await;
         }
     }
 
-    fn replace(&self, node: IpAddr, tables: &mut Tables, batch: &mut Batch) {
+    fn recreate_interface(&self, node: IpAddr, tables: &mut Tables, batch: &mut Batch) {
         self.set_rules(Some(node), tables);
-        tunnel::remove(batch);
-        tunnel::create(batch, node);
-        tunnel::start(batch);
+        tunnel::remove_tunnel_interface(batch);
+        tunnel::create_tunnel_interface(batch, node);
+        tunnel::bring_tunnel_up(batch);
     }
 
     /// Writes the nftables table that protects the tunnel, and its spare copy that survives
@@ -173,10 +181,10 @@ impl Tunnel {
     fn set_rules(&self, node: Option<IpAddr>, tables: &mut Tables) {
         let peers: Vec<IpAddr> = self.peers.iter().flatten().copied().collect();
         let content = |name: &TableName| match node {
-            Some(node) => vec![table(name, node, &peers, &self.vips)],
+            Some(node) => vec![build_tunnel_table(name, node, &peers, &self.vips)],
             None => vec![nf_tables::Batch::removal(Family::Inet, name)],
         };
-        let name = tables.name(Part::TunnelRules);
+        let name = tables.table_name(Part::TunnelRules);
         tables
             .keeper
             .set_with_spare(Part::TunnelRules, &name, content);
@@ -184,10 +192,10 @@ impl Tunnel {
 
     /// Applies changes to the tunnel, and schedules a retry if the kernel refuses one. Returns
     /// whether it has accepted all.
-    async fn apply(&mut self, batch: Batch, kernel: &Kernel) -> bool {
+    async fn apply_or_schedule_retry(&mut self, batch: Batch, kernel: &Kernel) -> bool {
         let refused = self
             .reporter
-            .wait_for(kernel.apply(batch))
+            .await_with_heartbeats(kernel.apply(batch))
             .await
             .into_values()
             .next();
@@ -195,7 +203,8 @@ impl Tunnel {
             let reason = refused
                 .as_ref()
                 .map(|error| format!("the tunnel {TUNNEL}: {error}"));
-            self.reporter.add(&Report::Rejected(Part::Tunnel, reason));
+            self.reporter
+                .queue_report(&Report::Rejected(Part::Tunnel, reason));
         }
         self.retry_at = refused.map(|_| now() + RETRY_INTERVAL);
         self.retry_at.is_none()
@@ -206,8 +215,13 @@ impl Tunnel {
 /// address, with a packet for a VIP inside. The destination matters because a stranger can forge a
 /// peer's address, but often reaches only the VIP. The table also clamps the MSS, so that clients'
 /// segments fit the tunnel.
-fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> nf_tables::Batch {
-    let mut batch = nf_tables::Batch::rewrite(
+fn build_tunnel_table(
+    name: &TableName,
+    node: IpAddr,
+    peers: &[IpAddr],
+    vips: &[IpAddr],
+) -> nf_tables::Batch {
+    let mut batch = nf_tables::Batch::rewrite_of_rules(
         Family::Inet,
         name,
         "announce = route: protects the VXLAN tunnel between the nodes",
@@ -236,38 +250,45 @@ fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> n
 
     let own = Version::of(node);
     batch.add_fixed_set(
-        &own.named("peers"),
+        &own.name_with_version_suffix("peers"),
         own.address,
-        own.elements(peers.iter().copied()),
+        own.address_set_elements(peers.iter().copied()),
     );
-    let to_node = own
-        .packet()
-        .bytes_are(Header::Network, own.destination_offset, &octets(node));
+    let to_node =
+        own.match_inet_packet()
+            .bytes_are(Header::Network, own.destination_offset, &octets(node));
     batch.add_rule(
         "outer",
-        &own.source(to_node).in_set(&own.named("peers")).accept(),
+        &own.load_source(to_node)
+            .in_set(&own.name_with_version_suffix("peers"))
+            .accept(),
     );
     batch.add_rule("outer", &Rule::new().drop());
 
     for version in Version::ALL {
-        let set = version.named("vips");
+        let set = version.name_with_version_suffix("vips");
         batch.add_fixed_set(
             &set,
             version.address,
-            version.elements(vips.iter().copied()),
+            version.address_set_elements(vips.iter().copied()),
         );
         batch.add_rule(
             "inner",
-            &version.destination(version.packet()).in_set(&set).accept(),
+            &version
+                .load_destination(version.match_inet_packet())
+                .in_set(&set)
+                .accept(),
         );
 
         let size = SEGMENT_SIZE - 20 * (u16::from(!version.is_ipv4()) + u16::from(node.is_ipv6()));
-        let from_vip = version.source(version.packet()).in_set(&set);
+        let from_vip = version
+            .load_source(version.match_inet_packet())
+            .in_set(&set);
         batch.add_rule("output", &from_vip.only_syn().limit_segment_size(size));
     }
     let ipv6 = Version::IPV6;
     let on_link = ipv6
-        .destination(ipv6.packet())
+        .load_destination(ipv6.match_inet_packet())
         .at_least(&FIRST_LINK_LOCAL.octets())
         .protocol_is(ipv6.icmp);
     for kind in PROBE_TYPES {

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 
 use self::sockets::Sockets;
 use crate::guard::reporter::Reporter;
-use crate::netlink::requests::task_result;
+use crate::netlink::requests::await_optional_task;
 use chinthe_core::guard::{GuardVip, GuardedVip, Report, Reset, VipIndex, VipReport};
 
 /// The result of counting and resetting TCP connections: a report with the count for each VIP, and
@@ -34,20 +34,20 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn order(&mut self, vip: VipIndex, reset: Reset) {
+    pub(crate) fn queue_count_and_reset(&mut self, vip: VipIndex, reset: Reset) {
         *self.ordered.entry(vip).or_default() |= reset;
     }
 
-    pub(crate) fn start_if_ordered(&mut self, vips: &[GuardedVip]) {
+    pub(crate) fn start_queued_resets(&mut self, vips: &[GuardedVip]) {
         if self.running.is_none() && !self.ordered.is_empty() {
             let ordered = std::mem::take(&mut self.ordered);
             let daemon_user = self.daemon_user;
             let orders = ordered
                 .into_iter()
-                .map(|(at, reset)| (vips[at].config.clone(), vips[at].applicable(reset)));
+                .map(|(at, reset)| (vips[at].config.clone(), vips[at].applicable_resets(reset)));
             let orders: Vec<_> = orders.collect();
             self.running = Some(tokio::task::spawn_blocking(move || {
-                carry_out(&orders, daemon_user)
+                count_and_reset(&orders, daemon_user)
             }));
         }
     }
@@ -55,14 +55,14 @@ impl Connections {
     /// Waits for the thread that counts and resets connections, and reports its counts. Never
     /// returns if it isn't running.
     pub(crate) async fn await_result(&mut self, reporter: &Reporter) {
-        let Counts { reports, result } = task_result(&mut self.running).await;
+        let Counts { reports, result } = await_optional_task(&mut self.running).await;
         for report in &reports {
-            reporter.add(report);
+            reporter.queue_report(report);
         }
         if let Err(error) = result
             && !std::mem::replace(&mut self.has_failed, true)
         {
-            reporter.trouble(format!(
+            reporter.report_trouble(format!(
                 "can't count or reset the connections of other programs: {error}"
             ));
         }
@@ -70,22 +70,22 @@ impl Connections {
 }
 
 /// Resets the connections of all programs at some VIPs, also those of the proxy, and waits for that.
-pub(crate) fn reset_all(chosen: &[VipIndex], vips: &[GuardedVip]) {
+pub(crate) fn reset_all_connections(chosen: &[VipIndex], vips: &[GuardedVip]) {
     let orders = chosen
         .iter()
         .map(|vip| (vips[*vip].config.clone(), Reset::PROGRAMS));
     // Ignore an error: either the daemon has ended, or its next order for resets reports the same
     // error.
-    drop(carry_out(&orders.collect::<Vec<_>>(), None));
+    drop(count_and_reset(&orders.collect::<Vec<_>>(), None));
 }
 
-fn carry_out(orders: &[(GuardVip, Reset)], daemon_user: Option<u32>) -> Counts {
+fn count_and_reset(orders: &[(GuardVip, Reset)], daemon_user: Option<u32>) -> Counts {
     let addresses = orders.iter().flat_map(|(vip, _)| &vip.addresses);
     let sockets = Sockets::read(&addresses.copied().collect());
     let count = |vip, reset| {
-        sockets
-            .as_ref()
-            .map_or(0, |sockets| sockets.count(vip, reset, daemon_user))
+        sockets.as_ref().map_or(0, |sockets| {
+            sockets.count_remaining_after_reset(vip, reset, daemon_user)
+        })
     };
     let reports = orders
         .iter()
@@ -94,7 +94,7 @@ fn carry_out(orders: &[(GuardVip, Reset)], daemon_user: Option<u32>) -> Counts {
     let reset = |sockets: Sockets| {
         orders
             .iter()
-            .try_for_each(|(vip, reset)| sockets.reset(vip, *reset, daemon_user))
+            .try_for_each(|(vip, reset)| sockets.reset_connections(vip, *reset, daemon_user))
     };
     let result = sockets.and_then(reset);
     Counts { reports, result }

@@ -87,7 +87,7 @@ pub struct TcpListenerState {
 /// many connections. The list is empty if the kernel lacks the module `tcp_diag`.
 pub fn tcp_listeners() -> io::Result<Vec<TcpListenerState>> {
     let mut listeners = Vec::new();
-    dump(1 << LISTEN, |socket| {
+    dump_tcp_sockets(1 << LISTEN, |socket| {
         let has_ipv4 = socket.is_dual_stack && socket.local.ip().is_unspecified();
         let ipv4 = has_ipv4.then(|| SocketAddr::from(([0; 4], socket.local.port())));
         for address in ipv4.into_iter().chain([socket.local]) {
@@ -105,7 +105,7 @@ pub fn tcp_listeners() -> io::Result<Vec<TcpListenerState>> {
 pub fn addresses_with_connections() -> io::Result<BTreeSet<SocketAddr>> {
     let mut listening = BTreeSet::new();
     let mut connected = BTreeSet::new();
-    dump(STATES, |socket| {
+    dump_tcp_sockets(STATES, |socket| {
         if socket.state == LISTEN {
             listening.insert(socket.local.port());
         } else if socket.is_connected() {
@@ -121,7 +121,7 @@ pub fn addresses_with_connections() -> io::Result<BTreeSet<SocketAddr>> {
 /// How long ago an open TCP connection of any program at each of these addresses has last exchanged
 /// data with a client that `is_remote` accepts. That needs no privileges. An address without such a
 /// connection has no entry.
-pub fn last_served(
+pub fn time_since_last_client_data(
     addresses: &BTreeSet<IpAddr>,
     is_remote: impl Fn(IpAddr) -> bool,
 ) -> io::Result<BTreeMap<IpAddr, Duration>> {
@@ -129,7 +129,7 @@ pub fn last_served(
     let mut packet = vec![0; PACKET_LENGTH];
     for family in [libc::AF_INET, libc::AF_INET6] {
         let kernel = open_socket(Some(SOCK_DIAG), 0)?;
-        let mut dump = encode(
+        let mut dump = encode_sock_diag_request(
             SOCK_DIAG_BY_FAMILY,
             NLM_F_DUMP,
             family as u8,
@@ -179,10 +179,10 @@ fn idle_time(message: &[u8]) -> Option<Duration> {
 }
 
 /// Passes each TCP socket in one of these `states` to `visit`. Returns the connection to the kernel.
-fn dump(states: u32, mut visit: impl FnMut(Socket)) -> io::Result<OwnedFd> {
+fn dump_tcp_sockets(states: u32, mut visit: impl FnMut(Socket)) -> io::Result<OwnedFd> {
     let kernel = open_socket(Some(SOCK_DIAG), 0)?;
     for family in [libc::AF_INET, libc::AF_INET6] {
-        let dump = encode(
+        let dump = encode_sock_diag_request(
             SOCK_DIAG_BY_FAMILY,
             NLM_F_DUMP,
             family as u8,
@@ -250,7 +250,7 @@ impl Socket {
     /// Whether the order `reset` selects this connection, which depends on whether its port is one
     /// of the VIP's `local_ports`. A transparent socket without an owner may be the proxy's, so it
     /// is treated like those at `local_ports`.
-    fn gets(&self, reset: Reset, vip: &GuardVip) -> bool {
+    fn is_selected_by(&self, reset: Reset, vip: &GuardVip) -> bool {
         let may_be_proxy = self.is_transparent && self.is_orphan;
         if may_be_proxy || vip.local_ports.contains(&self.local.port()) {
             reset.local_ports
@@ -278,7 +278,7 @@ impl Sockets {
     pub(super) fn read(vips: &BTreeSet<IpAddr>) -> io::Result<Self> {
         let mut all = Vec::new();
         let mut listening = BTreeSet::new();
-        let kernel = dump(STATES, |socket| {
+        let kernel = dump_tcp_sockets(STATES, |socket| {
             if socket.state == LISTEN {
                 listening.insert(socket.local.port());
             } else if vips.contains(&socket.local.ip()) || vips.contains(&socket.remote.ip()) {
@@ -301,7 +301,7 @@ impl Sockets {
 
     /// The connections of local programs at these addresses, without those of the daemon. A socket
     /// is the daemon's if it has `daemon_user` and is transparent or outgoing.
-    fn of_programs(
+    fn connections_of_other_programs(
         &self,
         vip: &[IpAddr],
         daemon_user: Option<u32>,
@@ -338,7 +338,7 @@ impl Sockets {
     /// can't continue now that the address is local: see [`Reset::stranded`]. A client that
     /// connects while this node has the VIP is not one of them: its source is the VIP, or its
     /// server's socket is here too.
-    fn stranded(&self, vip: &[IpAddr]) -> impl Iterator<Item = &Socket> {
+    fn stranded_local_clients(&self, vip: &[IpAddr]) -> impl Iterator<Item = &Socket> {
         let servers = self
             .all
             .iter()
@@ -359,9 +359,15 @@ impl Sockets {
     /// The connections of local programs that `reset` ends. A proxy's connections from the VIP to
     /// its backends last as long as those of its clients. The kernel doesn't name a socket's
     /// process, so the user stands for the program.
-    fn ended_by(&self, vip: &GuardVip, reset: Reset, daemon_user: Option<u32>) -> Vec<&Socket> {
-        let all = self.of_programs(&vip.addresses, daemon_user);
-        let (mut ended, kept): (Vec<_>, Vec<_>) = all.partition(|socket| socket.gets(reset, vip));
+    fn sockets_to_reset(
+        &self,
+        vip: &GuardVip,
+        reset: Reset,
+        daemon_user: Option<u32>,
+    ) -> Vec<&Socket> {
+        let all = self.connections_of_other_programs(&vip.addresses, daemon_user);
+        let (mut ended, kept): (Vec<_>, Vec<_>) =
+            all.partition(|socket| socket.is_selected_by(reset, vip));
         let accepted = kept.iter().filter(|socket| !socket.is_orphan);
         let users: BTreeSet<u32> = accepted.map(|socket| socket.user).collect();
         ended.retain(|socket| {
@@ -371,27 +377,41 @@ impl Sockets {
     }
 
     /// The number of local programs' connections at a VIP that `reset` leaves open.
-    pub(super) fn count(&self, vip: &GuardVip, reset: Reset, daemon_user: Option<u32>) -> u64 {
-        let all = self.of_programs(&vip.addresses, daemon_user);
-        all.filter(|socket| !socket.gets(reset, vip)).count() as u64
+    pub(super) fn count_remaining_after_reset(
+        &self,
+        vip: &GuardVip,
+        reset: Reset,
+        daemon_user: Option<u32>,
+    ) -> u64 {
+        let all = self.connections_of_other_programs(&vip.addresses, daemon_user);
+        all.filter(|socket| !socket.is_selected_by(reset, vip))
+            .count() as u64
     }
 
     /// Destroys the sockets that `reset` selects. Their programs get an error, and their peers a
     /// TCP reset.
-    pub(super) fn reset(
+    pub(super) fn reset_connections(
         &self,
         vip: &GuardVip,
         reset: Reset,
         daemon_user: Option<u32>,
     ) -> io::Result<()> {
-        let stranded = reset.stranded.then(|| self.stranded(&vip.addresses));
-        let of_programs = self.ended_by(vip, reset, daemon_user);
+        let stranded = reset
+            .stranded
+            .then(|| self.stranded_local_clients(&vip.addresses));
+        let of_programs = self.sockets_to_reset(vip, reset, daemon_user);
         for socket in stranded.into_iter().flatten().chain(of_programs) {
             let reply = request(
                 &self.kernel,
-                &encode(SOCK_DESTROY, NLM_F_ACK, socket.family, STATES, &socket.id),
+                &encode_sock_diag_request(
+                    SOCK_DESTROY,
+                    NLM_F_ACK,
+                    socket.family,
+                    STATES,
+                    &socket.id,
+                ),
             )?;
-            match reply.accepted() {
+            match reply.into_result() {
                 // The connection has ended meanwhile.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {
                 }
@@ -408,8 +428,14 @@ impl Sockets {
 }
 
 /// Encodes a `sock_diag` request for TCP sockets (`inet_diag_req_v2`).
-fn encode(kind: u16, flags: u16, family: u8, states: u32, id: &[u8; ID_LENGTH]) -> Vec<u8> {
-    let rest = Attributes::after(&[&states.to_ne_bytes()[..], id].concat());
+fn encode_sock_diag_request(
+    kind: u16,
+    flags: u16,
+    family: u8,
+    states: u32,
+    id: &[u8; ID_LENGTH],
+) -> Vec<u8> {
+    let rest = Attributes::starting_with_struct(&[&states.to_ne_bytes()[..], id].concat());
     message(
         kind,
         flags,
@@ -437,12 +463,16 @@ mod tests {
         let mut sockets = Sockets::read(&vip.into()).unwrap();
         assert_eq!(
             sockets
-                .of_programs(&vip, Some(rustix::process::geteuid().as_raw()))
+                .connections_of_other_programs(&vip, Some(rustix::process::geteuid().as_raw()))
                 .count(),
             1
         );
-        assert_eq!(sockets.stranded(&vip).count(), 0);
+        assert_eq!(sockets.stranded_local_clients(&vip).count(), 0);
         sockets.all.retain(|socket| socket.local.ip() != vip[0]);
-        assert_eq!(sockets.stranded(&vip).count(), 1, "without its server");
+        assert_eq!(
+            sockets.stranded_local_clients(&vip).count(),
+            1,
+            "without its server"
+        );
     }
 }

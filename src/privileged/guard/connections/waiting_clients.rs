@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use super::sockets::Sockets;
 use crate::clock::now;
 use crate::guard::reporter::Reporter;
-use crate::netlink::requests::task_result;
+use crate::netlink::requests::await_optional_task;
 use chinthe_core::guard::{GuardVip, GuardedVip, Report};
 use chinthe_core::{ConnectionList, TcpConnection, Time, VipId};
 use chinthe_wire::tcp;
@@ -68,7 +68,7 @@ impl WaitingClients {
 
     /// If it is due, reports the next burst of connection lists, or starts to list the connections
     /// again when all are reported.
-    pub(crate) fn maintain(&mut self, vips: &[GuardedVip], reporter: &Reporter) {
+    pub(crate) fn list_or_report_connections(&mut self, vips: &[GuardedVip], reporter: &Reporter) {
         if self.running.is_some()
             || now() < self.deadline().unwrap_or(self.listed_at + self.interval)
         {
@@ -85,7 +85,7 @@ impl WaitingClients {
             self.report_at = now() + BURST_PAUSE;
             let rest = self.unreported.len().saturating_sub(BURST);
             for list in self.unreported.drain(rest..) {
-                reporter.add(&Report::Connections(list));
+                reporter.queue_report(&Report::Connections(list));
             }
         }
     }
@@ -93,20 +93,20 @@ impl WaitingClients {
     /// Waits for the thread that lists the connections, and reports the counts at `local_ports`.
     /// Never returns if it isn't running.
     pub(crate) async fn await_listing(&mut self, reporter: &Reporter) {
-        let listing = task_result(&mut self.running).await;
+        let listing = await_optional_task(&mut self.running).await;
         self.interval = if listing.lists.len() > MANY_LISTS {
             ConnectionList::LONG_INTERVAL
         } else {
             ConnectionList::INTERVAL
         };
         self.unreported = listing.lists;
-        reporter.add(&Report::LocalConnections(listing.local_connections));
+        reporter.queue_report(&Report::LocalConnections(listing.local_connections));
     }
 
     /// Sends a SYN-ACK to each client in `list`, which has the connections of a dead node. The
     /// client's reply causes a reset, so that it doesn't wait for a timeout. The SYN-ACKs are
     /// limited in rate, and come only from addresses of a VIP that this node holds.
-    pub(crate) fn reset(&mut self, list: &ConnectionList, vips: &[GuardedVip]) {
+    pub(crate) fn send_syn_acks_to_clients(&mut self, list: &ConnectionList, vips: &[GuardedVip]) {
         let is_held = |vip: &&GuardedVip| vip.config.id == list.vip && vip.has_hold();
         let Some(vip) = vips.iter().find(is_held) else {
             return;

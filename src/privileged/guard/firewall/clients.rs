@@ -9,10 +9,12 @@ use rustix::net::netlink::NETFILTER;
 
 use super::tables::Tables;
 use crate::netlink::nf_tables::{
-    Batch, Family, POSTROUTING, PREROUTING, TableName, dump_elements, element, keys,
+    Batch, Family, POSTROUTING, PREROUTING, TableName, dump_elements, element, parse_element_keys,
 };
 use crate::netlink::rule::{Meta, interface_name};
-use crate::netlink::{Version, address_and_port, open_socket, read_address_and_port, request};
+use crate::netlink::{
+    Version, encode_address_and_port, open_socket, read_address_and_port, request,
+};
 use chinthe_core::guard::{GuardedVip, Part};
 
 /// The priorities of the nftables chains: before DNAT and after SNAT, where packets have the
@@ -27,15 +29,22 @@ const LIFETIME: Duration = Duration::from_secs(1);
 /// Installs the nftables table that records clients' TCP handshakes at the VIPs' `local_ports`, or
 /// removes it unless `is_on`. Returns the addresses and ports at which a client has just completed
 /// one.
-pub(crate) fn watch(is_on: bool, vips: &[GuardedVip], tables: &mut Tables) -> Vec<SocketAddr> {
-    let name = tables.name(Part::Clients);
-    tables.set(Part::Clients, is_on.then(|| table(&name, vips)));
+pub(crate) fn watch_client_handshakes(
+    is_on: bool,
+    vips: &[GuardedVip],
+    tables: &mut Tables,
+) -> Vec<SocketAddr> {
+    let name = tables.table_name(Part::Clients);
+    tables.install_or_remove(
+        Part::Clients,
+        is_on.then(|| build_clients_table(&name, vips)),
+    );
     // The dump fails until the kernel has the table.
-    read(&name).unwrap_or_default()
+    read_served_ports(&name).unwrap_or_default()
 }
 
-fn table(name: &TableName, vips: &[GuardedVip]) -> Batch {
-    let mut batch = Batch::rewrite(
+fn build_clients_table(name: &TableName, vips: &[GuardedVip]) -> Batch {
+    let mut batch = Batch::rewrite_of_rules(
         Family::Inet,
         name,
         "finds clients of local ports whose path check fails",
@@ -54,37 +63,47 @@ fn table(name: &TableName, vips: &[GuardedVip]) -> Batch {
     );
     for version in Version::ALL {
         let [ports, answered, served] =
-            ["ports", "answered", "served"].map(|set| version.named(set));
+            ["ports", "answered", "served"].map(|set| version.name_with_version_suffix(set));
         let mut elements = Vec::new();
         for GuardedVip { config, .. } in vips {
             // Only the first address has path checks.
-            let first = config.addresses.iter().find(|ip| version.has(**ip));
+            let first = config
+                .addresses
+                .iter()
+                .find(|ip| version.is_version_of(**ip));
             let addresses = config
                 .local_ports
                 .iter()
                 .filter_map(|port| Some(SocketAddr::new(*first?, *port)));
-            elements.extend(addresses.map(|address| element(&address_and_port(address))));
+            elements.extend(addresses.map(|address| element(&encode_address_and_port(address))));
         }
-        batch.add_fixed_set(&ports, version.with_port(), elements.into_iter());
-        batch.add_dynamic_set(&answered, version.connection(), None);
-        batch.add_dynamic_set(&served, version.with_port(), None);
+        batch.add_fixed_set(
+            &ports,
+            version.address_and_port_key_type(),
+            elements.into_iter(),
+        );
+        batch.add_dynamic_set(&answered, version.connection_key_type(), None);
+        batch.add_dynamic_set(&served, version.address_and_port_key_type(), None);
 
         // A client on this node proves nothing about the firewall. Its SYN-ACK shows that, and not
         // its later segments: the ring can bring one back through another interface.
         let to_remote = version
-            .packet()
+            .match_inet_packet()
             .only_syn()
             .load_meta(Meta::OutputInterface, 0)
             .differs_from(&interface_name("lo"));
-        let syn_ack = version.source_and_port(to_remote, 0).in_set(&ports);
-        let reversed = version.source_and_port(
-            version.destination_and_port(syn_ack, 0),
-            version.next_register() + 1,
+        let syn_ack = version.load_source_and_port(to_remote, 0).in_set(&ports);
+        let reversed = version.load_source_and_port(
+            version.load_destination_and_port(syn_ack, 0),
+            version.register_after_address() + 1,
         );
-        batch.add_rule("postrouting", &reversed.renew_in(&answered, LIFETIME));
+        batch.add_rule(
+            "postrouting",
+            &reversed.add_or_renew_in_set(&answered, LIFETIME),
+        );
 
         let ack = version
-            .packet()
+            .match_inet_packet()
             .only_tcp()
             .load_tcp_flags()
             .has_none(&[SYN_OR_RST]);
@@ -92,20 +111,24 @@ fn table(name: &TableName, vips: &[GuardedVip]) -> Batch {
         batch.add_rule(
             "prerouting",
             &version
-                .destination_and_port(completed, 0)
-                .renew_in(&served, LIFETIME),
+                .load_destination_and_port(completed, 0)
+                .add_or_renew_in_set(&served, LIFETIME),
         );
     }
     batch
 }
 
-fn read(name: &TableName) -> io::Result<Vec<SocketAddr>> {
+fn read_served_ports(name: &TableName) -> io::Result<Vec<SocketAddr>> {
     let kernel = open_socket(Some(NETFILTER), 0)?;
     let mut served = Vec::new();
     for version in Version::ALL {
-        let dump = dump_elements(Family::Inet, name, &version.named("served"));
-        for part in request(&kernel, &dump)?.accepted()? {
-            served.extend(keys(&part).filter_map(read_address_and_port));
+        let dump = dump_elements(
+            Family::Inet,
+            name,
+            &version.name_with_version_suffix("served"),
+        );
+        for part in request(&kernel, &dump)?.into_result()? {
+            served.extend(parse_element_keys(&part).filter_map(read_address_and_port));
         }
     }
     Ok(served)

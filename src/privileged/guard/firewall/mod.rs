@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
 
-use self::fence::{Fence, FencedVip, Table, numbers};
+use self::fence::{Fence, FencedVip, Table, vip_numbers_in_table};
 use self::ring::{RingAddress, RingRules, RingTables};
 use self::tables::Tables;
 use crate::clock::now;
@@ -27,9 +27,9 @@ use crate::forwarding::conntrack_setting;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::Reporter;
-use crate::launcher::channel::async_socket;
+use crate::launcher::channel::register_with_tokio;
 use crate::netlink::nf_tables::{
-    Batch, Family, TableName, WatchedTable, read_changes, watch_changes,
+    Batch, Family, TableName, WatchedTable, open_nftables_event_socket, read_changes_by_others,
 };
 use chinthe_config::ServedPorts;
 use chinthe_core::guard::{Guard, GuardEvent, GuardedVip, Part, Report, VipIndex};
@@ -72,7 +72,9 @@ impl Firewall {
             without_beacons: None,
             ring_rules: RingRules::new(table.clone(), config.timing.rule_lifetime()),
             table,
-            changes: watch_changes().and_then(async_socket).ok(),
+            changes: open_nftables_event_socket()
+                .and_then(register_with_tokio)
+                .ok(),
             tables,
         }
     }
@@ -84,32 +86,37 @@ impl Firewall {
             .iter()
             .position(GuardedVip::is_fence_suspended)
             .map(VipIndex);
-        let without_beacons = suspended.map(|vip| interfaces.of(vip).name.clone());
+        let without_beacons = suspended.map(|vip| interfaces.interface_of_vip(vip).name.clone());
         if self.without_beacons != without_beacons {
             let describe =
                 |name| format!("to send multicast advertisements on `{name}`, so the fence is off");
             let reason = without_beacons.as_ref().map(describe);
-            self.reporter.add(&Report::Rejected(Part::Beacons, reason));
+            self.reporter
+                .queue_report(&Report::Rejected(Part::Beacons, reason));
             self.without_beacons = without_beacons;
         }
         for _ in 0..INSTALL_ATTEMPTS {
-            if self.fence.is_given_up() {
+            if self.fence.is_permanently_off() {
                 break;
             }
-            let links = match self.reporter.wait_for(interfaces.kernel.links()).await {
+            let links = match self
+                .reporter
+                .await_with_heartbeats(interfaces.kernel.links())
+                .await
+            {
                 Ok(links) => links,
                 Err(error) => {
                     return self
                         .reporter
-                        .trouble(format!("can't list the interfaces: {error}"));
+                        .report_trouble(format!("can't list the interfaces: {error}"));
                 }
             };
             let fenced = fenced_vips(vips, interfaces);
             self.reporter
-                .wait_for(self.fence.install(&fenced, &links, now()))
+                .await_with_heartbeats(self.fence.install(&fenced, &links, now()))
                 .await;
             if self.fence.is_installed() {
-                self.reporter.add(&Report::FenceInstalled);
+                self.reporter.queue_report(&Report::FenceInstalled);
                 break;
             }
         }
@@ -126,7 +133,7 @@ impl Firewall {
         vips: &[GuardedVip],
         interfaces: &Interfaces,
     ) {
-        let open = |table: &Table| change(table, &opening_times(chosen, vips));
+        let open = |table: &Table| change(table, &fence_open_times(chosen, vips));
         if self.change_fence(open).await.is_err() {
             // The change fails if another program has removed the table, and the guard has not read
             // that event yet.
@@ -137,14 +144,18 @@ impl Firewall {
     pub(crate) async fn close_fence(&self, vips: &[VipIndex]) {
         // This fails only if another program has removed the table. The guard then installs a new
         // one, in which these VIPs are closed.
-        let _ = self.change_fence(|table| table.close(&numbers(vips))).await;
+        let _ = self
+            .change_fence(|table| table.build_closing_for_vips(&vip_numbers_in_table(vips)))
+            .await;
     }
 
     /// Applies the batch that `change` builds to the fence's nftables table. Does nothing if that
     /// table is not installed.
     async fn change_fence(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
         if self.fence.is_installed() {
-            self.reporter.wait_for(self.fence.change(change)).await
+            self.reporter
+                .await_with_heartbeats(self.fence.apply_change(change))
+                .await
         } else {
             Ok(())
         }
@@ -153,7 +164,9 @@ impl Firewall {
     /// Removes the fence's nftables table when the guard process ends.
     pub(crate) async fn uninstall_fence(&mut self) {
         let reason = "the guard has ended".into();
-        self.reporter.wait_for(self.fence.give_up(reason)).await;
+        self.reporter
+            .await_with_heartbeats(self.fence.uninstall_permanently(reason))
+            .await;
         self.report_fence();
     }
 
@@ -167,23 +180,28 @@ impl Firewall {
             )
         });
         let report = Report::Fence {
-            missing: self.fence.missing().map(str::to_owned).or(suspension),
+            missing: self
+                .fence
+                .missing_reason()
+                .map(str::to_owned)
+                .or(suspension),
         };
         if self.last_fence_report.as_ref() != Some(&report) {
-            self.reporter.add(self.last_fence_report.insert(report));
+            self.reporter
+                .queue_report(self.last_fence_report.insert(report));
         }
     }
 
     /// Renews the lifetimes of the nftables rules of the fence and of the ring, which passes
     /// packets on to other nodes. Also starts to check whether the fence lets the held VIPs among
     /// `leased` pass. Does not wait for the kernel.
-    pub(crate) fn renew(
+    pub(crate) fn renew_fence_and_ring_rules(
         &mut self,
         leased: &[VipIndex],
         vips: &[GuardedVip],
         interfaces: &Interfaces,
     ) {
-        self.fence.renew_around(
+        self.fence.renew_and_query_open_vips(
             leased
                 .iter()
                 .copied()
@@ -191,36 +209,43 @@ impl Firewall {
                 .collect(),
             now(),
         );
-        self.ring_rules
-            .renew(self.ring_tables(vips, interfaces), &mut self.tables.keeper);
+        self.ring_rules.renew_and_query_copies(
+            self.desired_ring_tables(vips, interfaces),
+            &mut self.tables.keeper,
+        );
     }
 
     pub(crate) async fn update_ring_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
-        self.report_dry_run();
-        let tables = self.ring_tables(guard.vips(), interfaces);
+        self.report_ring_dry_run();
+        let tables = self.desired_ring_tables(guard.vips(), interfaces);
         let keeper = &mut self.tables.keeper;
-        let has_changed = self.ring_rules.set(tables, keeper);
-        if has_changed && let Err(error) = self.reporter.wait_for(keeper.wait(Part::Ring)).await {
+        let has_changed = self.ring_rules.install_if_changed(tables, keeper);
+        if has_changed
+            && let Err(error) = self
+                .reporter
+                .await_with_heartbeats(keeper.await_tables_written(Part::Ring))
+                .await
+        {
             self.handle_refused_ring(&error, guard);
         }
     }
 
     fn handle_refused_ring(&self, error: &io::Error, guard: &mut Guard) {
-        self.reporter.trouble(format!("open connections end when a VIP moves, because the kernel refuses the rules for them: {error}"));
+        self.reporter.report_trouble(format!("open connections end when a VIP moves, because the kernel refuses the rules for them: {error}"));
         guard.handle(GuardEvent::RingRulesRefused, now());
     }
 
     /// Reports to the daemon whether the kernel supports the ring's rules, which pass packets on to
     /// other nodes. Does nothing until the result of their dry run is known.
-    fn report_dry_run(&mut self) {
-        if let Some(result) = self.ring_rules.take_dry_run() {
+    fn report_ring_dry_run(&mut self) {
+        if let Some(result) = self.ring_rules.take_dry_run_result() {
             self.reporter
-                .rejected(Part::Ring, "passing packets on", result.err());
+                .report_rules_result(Part::Ring, "passing packets on", result.err());
         }
     }
 
-    fn ring_tables(&self, vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
-        let mut tables = ring_tables(vips, interfaces);
+    fn desired_ring_tables(&self, vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
+        let mut tables = collect_ring_state(vips, interfaces);
         tables.is_reduced = self.ring_rules.is_reduced;
         // Many ports are many rules, which would only delay a takeover.
         if tables.addresses.iter().any(|address| address.is_closed) {
@@ -231,7 +256,7 @@ impl Firewall {
 
     /// Waits until the kernel reports a change of its firewall rules; forever if it has no
     /// `nf_tables`.
-    pub(crate) async fn rules_change(&self) {
+    pub(crate) async fn await_nftables_event(&self) {
         match &self.changes {
             Some(changes) => drop(
                 changes
@@ -248,7 +273,7 @@ impl Firewall {
     ///
     /// After such a change the guard does not wait for the kernel: it is still busy with that
     /// program, and holds would end meanwhile.
-    pub(crate) async fn maintain(
+    pub(crate) async fn repair_tables_and_read_results(
         &mut self,
         rules_changed: bool,
         guard: &mut Guard,
@@ -263,32 +288,36 @@ impl Firewall {
                 family: Family::Netdev,
                 name: &self.table,
             }];
-            let (changed, has_lost) = read_changes(socket.get_ref(), &fence, self.fence.port());
+            let (changed, has_lost) =
+                read_changes_by_others(socket.get_ref(), &fence, self.fence.netlink_port_id());
             is_fence_changed = !changed.is_empty();
             if has_lost {
                 self.fence.start_comparison();
             }
-            for group in self.tables.keeper.take_foreign_changes() {
-                self.tables.keeper.restore(group);
+            for group in self.tables.keeper.take_groups_changed_by_others() {
+                self.tables.keeper.rewrite_tables(group);
             }
             self.tables.keeper.repair_missed_changes();
         }
-        self.report_dry_run();
-        self.ring_rules.read_dumps(guard);
-        if let Some(error) = self.tables.report_results(&self.reporter) {
+        self.report_ring_dry_run();
+        self.ring_rules.report_whether_copies_left(guard);
+        if let Some(error) = self.tables.report_refused_tables(&self.reporter) {
             self.handle_refused_ring(&error, guard);
         }
         let fence = &mut self.fence;
-        for (vip, is_open) in fence.finished_check() {
+        for (vip, is_open) in fence.take_open_states() {
             guard.handle(GuardEvent::FenceChecked(vip, is_open), now());
         }
-        let was_removed = fence.was_removed(is_fence_changed, now());
+        let was_removed = fence.should_reinstall_after_removal(is_fence_changed, now());
         let is_due = fence
             .install_at()
             .is_some_and(|install_at| now() >= install_at);
         if was_removed
             && !is_due
-            && let Ok(links) = self.reporter.wait_for(interfaces.kernel.links()).await
+            && let Ok(links) = self
+                .reporter
+                .await_with_heartbeats(interfaces.kernel.links())
+                .await
         {
             // Open the restored fence for as long as a beacon would, not just for the rest of each
             // hold. The hold's renewal may still be unread, and the rest could end before the next
@@ -298,14 +327,14 @@ impl Firewall {
                 .iter_mut()
                 .filter_map(|vip| vip.open_for.as_mut())
                 .filter(|time| !time.is_zero());
-            open.for_each(|time| *time = guard.timing().fence());
-            fence.restore(&fenced, &links);
+            open.for_each(|time| *time = guard.timing().fence_open_time());
+            fence.reinstall_without_waiting(&fenced, &links);
         } else if was_removed || is_due {
             self.install_fence(guard.vips(), interfaces).await;
         }
         if was_removed {
             self.reporter
-                .trouble("another program removed the fence; it is installed again".into());
+                .report_trouble("another program removed the fence; it is installed again".into());
         }
         self.report_fence();
     }
@@ -314,8 +343,8 @@ impl Firewall {
 fn fenced_vips(vips: &[GuardedVip], interfaces: &Interfaces) -> Vec<FencedVip> {
     let fenced = VipIndex::enumerate(vips).map(|(at, vip)| FencedVip {
         addresses: vip.config.addresses.clone(),
-        interface: interfaces.of(at).name_in_rules(),
-        mac: interfaces.of(at).mac(),
+        interface: interfaces.interface_of_vip(at).name_for_nftables(),
+        mac: interfaces.interface_of_vip(at).mac(),
         open_for: vip.fence_open_for(now()),
         is_suspended: vip.is_fence_suspended(),
     });
@@ -324,12 +353,12 @@ fn fenced_vips(vips: &[GuardedVip], interfaces: &Interfaces) -> Vec<FencedVip> {
 
 /// Collects the state from which the ring's nftables rules are built: the VIPs that this node has
 /// without holding them, and those whose packets it passes on to another node.
-fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
+fn collect_ring_state(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
     let mut tables = RingTables::default();
     for (at, vip) in VipIndex::enumerate(vips) {
         let addresses = vip.config.addresses.iter();
-        let interface = interfaces.of(at);
-        if vip.needs_hiding() {
+        let interface = interfaces.interface_of_vip(at);
+        if vip.needs_hiding_from_arp() {
             tables
                 .draining
                 .extend(addresses.clone().filter_map(|address| match address {
@@ -344,11 +373,11 @@ fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
                 .addresses
                 .extend(addresses.map(|address| RingAddress {
                     vip: *address,
-                    ring: vip.ring(),
-                    is_hidden: vip.needs_hiding(),
+                    ring: vip.ring_position(),
+                    is_hidden: vip.needs_hiding_from_arp(),
                     is_closed,
                     interface: interface.index(),
-                    interface_name: interface.name_in_rules(),
+                    interface_name: interface.name_for_nftables(),
                 }));
         }
     }
@@ -364,7 +393,7 @@ fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
 
 /// For each of the `chosen` VIPs: its number in the fence's table, and how long the fence has to
 /// let its packets pass.
-fn opening_times(chosen: &[VipIndex], vips: &[GuardedVip]) -> Vec<(u32, Duration)> {
+fn fence_open_times(chosen: &[VipIndex], vips: &[GuardedVip]) -> Vec<(u32, Duration)> {
     chosen
         .iter()
         .filter_map(|vip| Some((vip.0 as u32, vips[*vip].fence_open_for(now())?)))

@@ -22,8 +22,8 @@ const LIFETIME: Duration = Duration::from_secs(600);
 
 /// Builds the nftables table that detects SNAT of the messages between the nodes, and then exempts
 /// them from conntrack.
-pub(crate) fn table(name: &TableName) -> Batch {
-    let mut batch = Batch::rewrite(
+pub(crate) fn build_snat_exemption_table(name: &TableName) -> Batch {
+    let mut batch = Batch::rewrite_of_rules(
         Family::Inet,
         name,
         "keeps the host's NAT away from the messages between the nodes",
@@ -41,22 +41,32 @@ pub(crate) fn table(name: &TableName) -> Batch {
         "finds messages with another source",
     );
     for version in Version::ALL {
-        let sources = version.named("sources");
-        let changed = version.named("changed");
-        batch.add_dynamic_set(&sources, version.with_port(), None);
+        let sources = version.name_with_version_suffix("sources");
+        let changed = version.name_with_version_suffix("changed");
+        batch.add_dynamic_set(&sources, version.address_and_port_key_type(), None);
         batch.add_dynamic_set(&changed, version.address, None);
-        let message = version.packet().only_udp().load(Header::Transport, 2, 2, 0);
+        let message = version
+            .match_inet_packet()
+            .only_udp()
+            .load(Header::Transport, 2, 2, 0);
         // Match only messages that a program on this host has sent. A forwarded packet has no
         // socket.
         let message = message
             .within(&PEER_PORT.to_be_bytes(), &beacon::PORT.to_be_bytes())
             .only_to_socket_of_program();
-        let source = version.source_and_port(message.clone(), 0);
-        let record_change = |rule| version.destination(rule).renew_in(&changed, LIFETIME);
-        batch.add_rule("output", &source.clone().renew_in(&sources, LIFETIME));
+        let source = version.load_source_and_port(message.clone(), 0);
+        let record_change = |rule| {
+            version
+                .load_destination(rule)
+                .add_or_renew_in_set(&changed, LIFETIME)
+        };
         batch.add_rule(
             "output",
-            &record_change(version.destination(message).in_set(&changed)).untracked(),
+            &source.clone().add_or_renew_in_set(&sources, LIFETIME),
+        );
+        batch.add_rule(
+            "output",
+            &record_change(version.load_destination(message).in_set(&changed)).untracked(),
         );
         batch.add_rule("postrouting", &record_change(source.not_in_set(&sources)));
     }

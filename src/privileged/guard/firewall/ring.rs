@@ -79,13 +79,14 @@ use std::time::Duration;
 
 use crate::clock::now;
 use crate::guard::kernel::LOOPBACK;
-use crate::launcher::decoy::{UNUSED_PORT, decoy_address};
+use crate::launcher::decoy::{UNUSED_PORT, tproxy_decoy_address};
 use crate::netlink::keeper::{Group, Keeper};
 use crate::netlink::nf_tables::{
     Batch, Family, INPUT, OUTPUT, Operation, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME,
-    TYPE_MAC, TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys, pair,
+    TYPE_MAC, TYPE_PROTOCOL, TableName, dump_elements, element, encode_as_one_transaction,
+    map_element, parse_element_keys,
 };
-use crate::netlink::renewal::limit_lifetime;
+use crate::netlink::renewal::expire_rules_unless_renewed;
 use crate::netlink::requests::PendingReply;
 use crate::netlink::rule::{Ct, Header, Meta, Rule, SOURCE_PORT, interface_name};
 use crate::netlink::{Attributes, Version, octets};
@@ -125,7 +126,7 @@ const LAST_TTL: u8 = 136;
 /// The range begins below [`LAST_TTL`] because, while the route to the next node changes, a copy
 /// can take the default route, where routers decrement its TTL too. If it then looked like a
 /// client's packet, it would circle forever.
-pub(crate) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [first_ttl(Ring::MAX_STEPS)]);
+pub(crate) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [initial_ttl_for_steps(Ring::MAX_STEPS)]);
 /// How long the ring's rules admit replies to a path check, with which this node tests whether a
 /// VIP's port is reachable. The check waits for 0.4 s at most.
 const CHECK_LIFETIME: Duration = Duration::from_secs(1);
@@ -137,7 +138,7 @@ const UDP_HEADER: u32 = 8;
 
 /// The TTL that the first node gives a packet which may be passed from node to node `steps` times.
 /// Each hop lowers it by one.
-pub(crate) const fn first_ttl(steps: u8) -> u8 {
+pub(crate) const fn initial_ttl_for_steps(steps: u8) -> u8 {
     LAST_TTL.saturating_add(steps)
 }
 
@@ -185,7 +186,7 @@ type Rings = BTreeMap<(Mac, u8), Vec<(IpAddr, u32)>>;
 impl RingTables {
     /// A state whose tables contain all kinds of rules and match no packet, to test whether the
     /// kernel accepts them.
-    fn example() -> Self {
+    fn example_with_all_rules() -> Self {
         let nowhere = Ipv4Addr::UNSPECIFIED;
         let ring = Ring {
             next: Some(Mac::default()),
@@ -215,7 +216,7 @@ impl RingTables {
             .filter(move |address| address.vip.is_ipv6() == (family == Family::Ipv6))
     }
 
-    fn has_table(&self, family: Family) -> bool {
+    fn needs_table(&self, family: Family) -> bool {
         if family == Family::Arp {
             !self.draining.is_empty()
         } else {
@@ -226,7 +227,7 @@ impl RingTables {
     /// Groups the addresses whose packets are passed on, by the next node and the number of hops in
     /// a full circle. Only a change of this result needs new nftables rules; everything else is in
     /// sets.
-    fn rings(&self, family: Family) -> Rings {
+    fn group_by_next_node(&self, family: Family) -> Rings {
         let mut rings = Rings::new();
         for address in self.addresses_in(family) {
             if let Some(next) = address.ring.next {
@@ -241,18 +242,18 @@ impl RingTables {
 
     /// Builds the batch that writes the ring's table of a family, or removes it if it is not
     /// needed. What changes often, such as `is_in_doubt`, is in sets, so that it needs no new rules.
-    fn table(&self, name: &TableName, family: Family, lifetime: Duration) -> Batch {
-        if !self.has_table(family) {
+    fn build_table(&self, name: &TableName, family: Family, lifetime: Duration) -> Batch {
+        if !self.needs_table(family) {
             return Batch::removal(family, name);
         }
         if family == Family::Arp {
-            return arp_table(name, self, lifetime);
+            return build_arp_hiding_table(name, self, lifetime);
         }
         let version = Version::ALL[usize::from(family == Family::Ipv6)];
-        let rings = self.rings(family);
+        let rings = self.group_by_next_node(family);
         let comment = "the ring: packets of a VIP's connections go on to the node that has them";
-        let mut batch = Batch::rewrite(family, name, comment);
-        limit_lifetime(&mut batch, lifetime);
+        let mut batch = Batch::rewrite_of_rules(family, name, comment);
+        expire_rules_unless_renewed(&mut batch, lifetime);
         add_sets(
             &mut batch,
             version,
@@ -261,17 +262,17 @@ impl RingTables {
         );
         let macs = self.own_macs.iter().map(|mac| element(&mac.0));
         batch.add_fixed_set("own_macs", (TYPE_MAC, 6), macs);
-        add_silencing(&mut batch, version);
+        add_reply_suppression_chains(&mut batch, version);
         if !self.is_reduced {
-            add_closed_ports(&mut batch, version, &self.served_ports);
-            add_copying(&mut batch, version, &rings, lifetime);
-            add_path_checks(&mut batch, version);
-            add_decisions(&mut batch, version);
+            add_closed_port_chains(&mut batch, version, &self.served_ports);
+            add_copy_to_next_node_chain(&mut batch, version, &rings, lifetime);
+            add_path_check_chains(&mut batch, version);
+            add_keep_or_pass_on_chains(&mut batch, version);
             add_base_chains(&mut batch, version, self.has_conntrack, lifetime);
-            let proxied = to(version, "moved")
-                .only_after_syn()
+            let proxied = match_destination_in_set(version, "moved")
+                .only_tcp_with_ack_or_rst()
                 .jump("classify")
-                .because("a new connection stays on this node");
+                .with_comment("a new connection stays on this node");
             if self.has_conntrack && self.has_bridge {
                 add_bridge_chains(&mut batch, version, proxied);
             } else {
@@ -284,15 +285,15 @@ impl RingTables {
 
 /// An IPv4 nftables table with all kinds of rules that the ring needs to pass packets on to other
 /// nodes. It serves to probe the kernel's features, and matches no packet.
-pub(crate) fn example_table(name: &TableName) -> Batch {
-    RingTables::example().table(name, Family::Ipv4, CHECK_LIFETIME)
+pub(crate) fn example_ring_table(name: &TableName) -> Batch {
+    RingTables::example_with_all_rules().build_table(name, Family::Ipv4, CHECK_LIFETIME)
 }
 
 /// Builds a batch that tests whether the kernel supports the ring's rules: it adds a table with all
 /// kinds of them, and removes it in the same transaction.
-fn dry_run(family: Family) -> Batch {
+fn build_dry_run(family: Family) -> Batch {
     let name = TableName::new("chinthe_dry_run");
-    let mut batch = RingTables::example().table(&name, family, CHECK_LIFETIME);
+    let mut batch = RingTables::example_with_all_rules().build_table(&name, family, CHECK_LIFETIME);
     batch.add(Operation::RemoveTable, &Attributes::new());
     batch
 }
@@ -333,15 +334,15 @@ impl RingRules {
     pub(crate) fn start_dry_run(&mut self, keeper: &Keeper) {
         // Try IPv6 separately and ignore the result: a kernel without IPv6 can still drain the IPv4
         // addresses.
-        keeper.requests.send(dry_run(Family::Ipv6).encode());
-        let needed = encode_together(&[Family::Arp, Family::Ipv4].map(dry_run));
+        keeper.requests.send(build_dry_run(Family::Ipv6).encode());
+        let needed = encode_as_one_transaction(&[Family::Arp, Family::Ipv4].map(build_dry_run));
         self.dry_run = Some(keeper.requests.send(needed));
     }
 
     /// Whether the kernel has accepted the ring's nftables rules in the dry run. `None` until it
     /// has replied, and after the result was returned once.
-    pub(crate) fn take_dry_run(&mut self) -> Option<io::Result<()>> {
-        let result = self.dry_run.as_mut()?.take()?;
+    pub(crate) fn take_dry_run_result(&mut self) -> Option<io::Result<()>> {
+        let result = self.dry_run.as_mut()?.take_if_ready()?;
         self.dry_run = None;
         self.is_reduced = result.is_err();
         Some(result.map(drop))
@@ -349,9 +350,11 @@ impl RingRules {
 
     /// Builds the ring's nftables tables from `tables`, and lets `keeper` write them to the kernel.
     /// Returns false if the kernel has them already.
-    pub(crate) fn set(&mut self, tables: RingTables, keeper: &mut Keeper) -> bool {
-        let is_refused = keeper.refusal(Group::Main(Part::Ring)).is_some();
-        let is_needed = FAMILIES.into_iter().any(|family| tables.has_table(family));
+    pub(crate) fn install_if_changed(&mut self, tables: RingTables, keeper: &mut Keeper) -> bool {
+        let is_refused = keeper.last_refusal(Group::Main(Part::Ring)).is_some();
+        let is_needed = FAMILIES
+            .into_iter()
+            .any(|family| tables.needs_table(family));
         // Unchanged rules are written again only if the kernel has refused them and they are
         // needed.
         if self.installed.as_ref() == Some(&tables) && !(is_refused && is_needed) {
@@ -359,7 +362,7 @@ impl RingRules {
         }
         keeper.set_with_spare(Part::Ring, &self.table, |name| {
             FAMILIES
-                .map(|family| tables.table(name, family, self.lifetime))
+                .map(|family| tables.build_table(name, family, self.lifetime))
                 .into()
         });
         self.installed = Some(tables);
@@ -368,7 +371,7 @@ impl RingRules {
 
     /// Renews the lifetime of the ring's tables, and updates the rules to `tables`. Does
     /// not wait for the kernel.
-    pub(crate) fn renew(&mut self, tables: RingTables, keeper: &mut Keeper) {
+    pub(crate) fn renew_and_query_copies(&mut self, tables: RingTables, keeper: &mut Keeper) {
         for family in [Family::Ipv4, Family::Ipv6] {
             if tables
                 .addresses_in(family)
@@ -382,23 +385,30 @@ impl RingRules {
                 self.dumps.push((family, ["copied", "sent"].map(dump)));
             }
         }
-        if !self.set(tables, keeper) {
-            keeper.renew(Part::Ring);
+        if !self.install_if_changed(tables, keeper) {
+            keeper.renew_table_lifetimes(Part::Ring);
         }
     }
 
     /// Reads the finished dumps of the nftables sets `copied` and `sent`, and reports to the
     /// guard's state machine whether the packets that were copied for the next node have left the
     /// host.
-    pub(crate) fn read_dumps(&mut self, guard: &mut Guard) {
+    pub(crate) fn report_whether_copies_left(&mut self, guard: &mut Guard) {
         let has_elements = |reply: io::Result<Vec<Vec<u8>>>| {
-            Some(reply.ok()?.iter().any(|part| keys(part).next().is_some()))
+            Some(
+                reply
+                    .ok()?
+                    .iter()
+                    .any(|part| parse_element_keys(part).next().is_some()),
+            )
         };
         self.dumps.retain_mut(|(family, [copied, sent])| {
             // `sent` was requested last, and the kernel answers in order. So when it has arrived,
             // both have.
-            let Some(sent) = sent.take() else { return true };
-            let has_copied = copied.take().and_then(has_elements) == Some(true);
+            let Some(sent) = sent.take_if_ready() else {
+                return true;
+            };
+            let has_copied = copied.take_if_ready().and_then(has_elements) == Some(true);
             if let Some(have_left) = has_elements(sent).filter(|left| *left || has_copied) {
                 let is_ipv6 = *family == Family::Ipv6;
                 guard.handle(GuardEvent::PassedOn { is_ipv6, have_left }, now());
@@ -410,20 +420,20 @@ impl RingRules {
 
 /// Builds the ARP table that keeps other machines from learning that this node has the address of a
 /// VIP which it doesn't hold.
-fn arp_table(table: &TableName, tables: &RingTables, lifetime: Duration) -> Batch {
+fn build_arp_hiding_table(table: &TableName, tables: &RingTables, lifetime: Duration) -> Batch {
     let draining = &tables.draining;
-    let mut batch = Batch::rewrite(
+    let mut batch = Batch::rewrite_of_rules(
         Family::Arp,
         table,
         "hides a VIP that this node has without holding it",
     );
-    limit_lifetime(&mut batch, lifetime);
+    expire_rules_unless_renewed(&mut batch, lifetime);
     let address = Version::IPV4.address;
     let vips = draining.iter().map(|(vip, _)| element(&vip.octets()));
     batch.add_fixed_set("draining", address, vips);
     let senders = draining
         .iter()
-        .map(|(vip, sender)| pair(&vip.octets(), &sender.octets()));
+        .map(|(vip, sender)| map_element(&vip.octets(), &sender.octets()));
     batch.add_set("senders", address, Some(address));
     batch.add_elements("senders", senders);
     batch.add_filter_chain(
@@ -449,67 +459,68 @@ fn arp_table(table: &TableName, tables: &RingTables, lifetime: Duration) -> Batc
 }
 
 /// A rule that matches packets whose destination address is in `set`.
-fn to(version: Version, set: &str) -> Rule {
-    version.destination(Rule::new()).in_set(set)
+fn match_destination_in_set(version: Version, set: &str) -> Rule {
+    version.load_destination(Rule::new()).in_set(set)
 }
 
 /// A rule that matches Ethernet frames for another machine, which only cross a bridge of this one.
-fn crossing() -> Rule {
+fn match_bridged_frame_for_other_host() -> Rule {
     let ethernet = Rule::new().meta_is(Meta::InputType, &libc::ARPHRD_ETHER.to_ne_bytes());
     ethernet.load(Header::Link, 0, 6, 0).not_in_set("own_macs")
 }
 
 /// A rule that keeps the packets of connections with NAT on this node, such as those of its
 /// containers. Their sources are not translated yet, so no socket on any node fits them.
-fn keep_translated() -> Rule {
+fn accept_natted_connections() -> Rule {
     let translated = Rule::new().ct_has(Ct::Status, IPS_NAT_MASK);
     translated
         .accept()
-        .because("this node translates the connection")
+        .with_comment("this node translates the connection")
 }
 
 /// Continues `rule` for a packet from another machine, which has not arrived on `lo`.
-fn from_network(rule: Rule) -> Rule {
+fn only_not_from_loopback(rule: Rule) -> Rule {
     rule.load_meta(Meta::InputInterface, 0)
         .differs_from(&interface_name("lo"))
 }
 
 /// Loads the packet's destination address and input interface, as a key for the sets `places` and
 /// `admitted`.
-fn place(version: Version, rule: Rule) -> Rule {
+fn load_destination_and_interface(version: Version, rule: Rule) -> Rule {
     version
-        .destination(rule)
-        .load_meta(Meta::InputInterface, version.next_register())
+        .load_destination(rule)
+        .load_meta(Meta::InputInterface, version.register_after_address())
 }
 
 /// Continues `rule` for a packet from an interface that the host's firewall may block: not the
 /// VIP's own interface, and none on which the firewall has admitted a client of the VIP.
-fn from_doubtful_interface(version: Version, rule: Rule) -> Rule {
-    let elsewhere = place(version, from_network(rule)).not_in_set("places");
-    place(version, elsewhere).not_in_set("admitted")
+fn only_from_unadmitted_interface(version: Version, rule: Rule) -> Rule {
+    let elsewhere =
+        load_destination_and_interface(version, only_not_from_loopback(rule)).not_in_set("places");
+    load_destination_and_interface(version, elsewhere).not_in_set("admitted")
 }
 
 /// Continues `rule` for a packet whose TTL shows that the nodes are passing it around their ring,
 /// and that it has not made a full circle yet.
-fn has_steps_left(version: Version, rule: Rule) -> Rule {
-    version.ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1)
+fn only_with_ring_hops_left(version: Version, rule: Rule) -> Rule {
+    version.load_ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1)
 }
 
 /// Adds the chains that decide whether a packet stays on this node or is passed on to the next node
 /// of the ring.
-fn add_decisions(batch: &mut Batch, version: Version) {
+fn add_keep_or_pass_on_chains(batch: &mut Batch, version: Version) {
     let is_back = |rule| {
         version
-            .ttl(rule)
+            .load_ttl(rule)
             .within(&TTL_RANGE.0, &[LAST_TTL])
-            .because("after a full circle")
+            .with_comment("after a full circle")
     };
     let copy = Rule::new().jump("copy");
     let pass_on = Rule::new().jump("pass_on");
     let connection = Rule::new().only_to_transparent_connection(version.family.into(), UNUSED_PORT);
     let keep = connection
         .jump("keep")
-        .because("tproxy only looks for a connection of the proxy");
+        .with_comment("tproxy only looks for a connection of the proxy");
 
     batch.add_chain(
         "pass_on",
@@ -517,7 +528,10 @@ fn add_decisions(batch: &mut Batch, version: Version) {
     );
     batch.add_rules(
         "pass_on",
-        &[copy.clone(), has_steps_left(version, Rule::new()).drop()],
+        &[
+            copy.clone(),
+            only_with_ring_hops_left(version, Rule::new()).drop(),
+        ],
     );
 
     batch.add_chain(
@@ -527,24 +541,24 @@ fn add_decisions(batch: &mut Batch, version: Version) {
     let established = Rule::new()
         .only_to_full_socket()
         .accept()
-        .because("an established connection");
+        .with_comment("an established connection");
     let half_open = Rule::new()
         .only_to_socket_of_program()
         .accept()
-        .because("a half-open connection");
+        .with_comment("a half-open connection");
     batch.add_rules("keep", &[established.clone(), half_open]);
 
     batch.add_chain(
         "classify",
         "pass on the packets of proxied connections that this node doesn't have",
     );
-    let doubted = is_back(to(version, "doubted"))
+    let doubted = is_back(match_destination_in_set(version, "doubted"))
         .drop()
-        .because("the ring has just changed: no reset yet");
+        .with_comment("the ring has just changed: no reset yet");
     let listener = Rule::new()
         .only_to_transparent_socket()
         .jump("pass_on")
-        .because("a listener of the proxy");
+        .with_comment("a listener of the proxy");
     batch.add_rules(
         "classify",
         &[
@@ -562,7 +576,7 @@ fn add_decisions(batch: &mut Batch, version: Version) {
     let done = version
         .set_ttl(Rule::new(), LAST_TTL)
         .accept()
-        .because("no second copy by the spare table");
+        .with_comment("no second copy by the spare table");
     batch.add_rules("share", &[is_back(Rule::new()).accept(), copy, done]);
 
     batch.add_chain(
@@ -575,17 +589,19 @@ fn add_decisions(batch: &mut Batch, version: Version) {
         "unclaimed",
         "pass on the packets of connections that no program on this node has",
     );
-    let to_decoy = Rule::new().only_tcp().deliver_to(decoy_address(version));
+    let to_decoy = Rule::new()
+        .only_tcp()
+        .tproxy_to(tproxy_decoy_address(version));
     let rules = [
         keep,
         to_decoy
             .jump("pass_on")
-            .because("tproxy finds this listener only if there is no connection"),
+            .with_comment("tproxy finds this listener only if there is no connection"),
         established,
         Rule::new()
             .only_to_socket()
             .jump("share")
-            .because("half-open or in TIME_WAIT, which look alike"),
+            .with_comment("half-open or in TIME_WAIT, which look alike"),
         pass_on,
     ];
     batch.add_rules("unclaimed", &rules);
@@ -593,8 +609,8 @@ fn add_decisions(batch: &mut Batch, version: Version) {
 
 /// Adds the ring's base chains, which hook into prerouting and input.
 fn add_base_chains(batch: &mut Batch, version: Version, has_conntrack: bool, lifetime: Duration) {
-    let in_ring = to(version, "passed_on");
-    let own_check = version.ttl(
+    let in_ring = match_destination_in_set(version, "passed_on");
+    let own_check = version.load_ttl(
         in_ring
             .clone()
             .meta_is(Meta::InputInterface, &interface_name("lo")),
@@ -610,22 +626,23 @@ fn add_base_chains(batch: &mut Batch, version: Version, has_conntrack: bool, lif
         BEFORE_CONNTRACK,
         "before conntrack: proxied connections",
     );
-    let crossing = crossing()
+    let crossing = match_bridged_frame_for_other_host()
         .accept()
-        .because("the frame only crosses a bridge of this node");
+        .with_comment("the frame only crosses a bridge of this node");
     let rules = [
         crossing.clone(),
         own_check.jump("own_check"),
-        from_network(version.source(Rule::new()).in_set("passed_on")).jump("check_reply"),
-        from_network(in_ring.clone().only_syn()).jump("returned_check"),
-        from_network(in_ring.clone().only_udp()).jump("returned_check"),
-        from_doubtful_interface(version, too_big.clone())
+        only_not_from_loopback(version.load_source(Rule::new()).in_set("passed_on"))
+            .jump("check_reply"),
+        only_not_from_loopback(in_ring.clone().only_syn()).jump("returned_check"),
+        only_not_from_loopback(in_ring.clone().only_udp()).jump("returned_check"),
+        only_from_unadmitted_interface(version, too_big.clone())
             .accept()
-            .because("only for this node: its firewall may block this interface"),
+            .with_comment("only for this node: its firewall may block this interface"),
         too_big
             .clone()
             .jump("share")
-            .because("'packet too big' can reach any node"),
+            .with_comment("'packet too big' can reach any node"),
     ];
     batch.add_rules("prerouting", &rules);
 
@@ -635,20 +652,22 @@ fn add_base_chains(batch: &mut Batch, version: Version, has_conntrack: bool, lif
         AFTER_CONNTRACK,
         "connections of forward = kernel",
     );
-    let unknown = to(version, "moved").only_if_unknown().jump("unknown");
+    let unknown = match_destination_in_set(version, "moved")
+        .only_marked_unknown_connection()
+        .jump("unknown");
     batch.add_rules(
         "forwarded",
         &[
             crossing.clone(),
-            unknown.because("the table inet chinthe has set the mark"),
+            unknown.with_comment("the table inet chinthe has set the mark"),
         ],
     );
 
     // Match only packets that arrive on the VIP's own interface, as those of the ring do. Packets
     // from other networks are left alone, because this node may be their router.
-    let on_its_interface = place(version, Rule::new()).in_set("places");
+    let on_its_interface = load_destination_and_interface(version, Rule::new()).in_set("places");
     let from_client = version
-        .ttl(in_ring.clone())
+        .load_ttl(in_ring.clone())
         .outside(&TTL_RANGE.0, &TTL_RANGE.1);
     batch.add_filter_chain(
         "late",
@@ -658,20 +677,20 @@ fn add_base_chains(batch: &mut Batch, version: Version, has_conntrack: bool, lif
     );
     let rules = [
         crossing,
-        has_steps_left(version, on_its_interface.clone())
-            .only_after_syn()
+        only_with_ring_hops_left(version, on_its_interface.clone())
+            .only_tcp_with_ack_or_rst()
             .jump("unclaimed"),
         on_its_interface
             .only_to_another_host()
             .drop()
-            .because("the VIP has just left: no ICMP error or redirect"),
+            .with_comment("the VIP has just left: no ICMP error or redirect"),
         from_client
-            .only_after_syn()
+            .only_tcp_with_ack_or_rst()
             .only_to_this_host()
             .jump("unclaimed"),
     ];
     if has_conntrack {
-        batch.add_rule("late", &keep_translated());
+        batch.add_rule("late", &accept_natted_connections());
     }
     batch.add_rules("late", &rules);
 
@@ -684,16 +703,17 @@ fn add_base_chains(batch: &mut Batch, version: Version, has_conntrack: bool, lif
     for admitted in [in_ring.clone().only_syn(), too_big] {
         batch.add_rule(
             "input",
-            &place(version, admitted).renew_in("admitted", ADMISSION_LIFETIME),
+            &load_destination_and_interface(version, admitted)
+                .add_or_renew_in_set("admitted", ADMISSION_LIFETIME),
         );
     }
 
     let sent = version
-        .destination(version.ttl(in_ring).within(&TTL_RANGE.0, &TTL_RANGE.1))
-        .renew_in("sent", lifetime);
+        .load_destination(version.load_ttl(in_ring).within(&TTL_RANGE.0, &TTL_RANGE.1))
+        .add_or_renew_in_set("sent", lifetime);
     batch.add_rule(
         "postrouting",
-        &sent.because("shows that the firewall lets the copies out"),
+        &sent.with_comment("shows that the firewall lets the copies out"),
     );
 }
 
@@ -713,7 +733,11 @@ fn add_bridge_chains(batch: &mut Batch, version: Version, proxied: Rule) {
     );
     batch.add_rules(
         "tracked",
-        &[crossing().accept(), keep_translated(), proxied],
+        &[
+            match_bridged_frame_for_other_host().accept(),
+            accept_natted_connections(),
+            proxied,
+        ],
     );
     let hook = batch.hook(PREROUTING, FIRST_AFTER_CONNTRACK);
     batch.add_base_chain(
@@ -722,13 +746,15 @@ fn add_bridge_chains(batch: &mut Batch, version: Version, proxied: Rule) {
         &hook,
         "no DNAT for frames that cross to the holder",
     );
-    let to_holder = version.destination(crossing()).in_set("hidden");
-    batch.add_rule("guests", &to_holder.keep_destination(version));
+    let to_holder = version
+        .load_destination(match_bridged_frame_for_other_host())
+        .in_set("hidden");
+    batch.add_rule("guests", &to_holder.dnat_to_same_destination(version));
 }
 
 /// Adds the chains that suppress replies of this node: TCP resets while another node may have the
 /// connection, and echo replies and neighbour advertisements for a VIP that it doesn't hold.
-fn add_silencing(batch: &mut Batch, version: Version) {
+fn add_reply_suppression_chains(batch: &mut Batch, version: Version) {
     batch.add_filter_chain(
         "postrouting",
         POSTROUTING,
@@ -736,13 +762,13 @@ fn add_silencing(batch: &mut Batch, version: Version) {
         "after the host's firewall",
     );
     let reset = version
-        .source(Rule::new().only_reset_without_ack())
+        .load_source(Rule::new().only_reset_without_ack())
         .in_set("doubted");
     batch.add_rule(
         "postrouting",
         &reset
             .drop()
-            .because("a silent node may have this connection"),
+            .with_comment("a silent node may have this connection"),
     );
 
     batch.add_filter_chain(
@@ -752,13 +778,13 @@ fn add_silencing(batch: &mut Batch, version: Version) {
         "hides a VIP that this node has without holding it",
     );
     let from_hidden = version
-        .source(Rule::new())
+        .load_source(Rule::new())
         .in_set("hidden")
         .protocol_is(version.icmp);
     let echo_reply = from_hidden
         .clone()
         .bytes_are(Header::Transport, 0, &[version.echo_reply]);
-    let on_link = version.source(echo_reply).in_set("on_link");
+    let on_link = version.load_source(echo_reply).in_set("on_link");
     let to_network = on_link
         .load_meta(Meta::OutputInterface, 0)
         .differs_from(&interface_name("lo"));
@@ -766,7 +792,7 @@ fn add_silencing(batch: &mut Batch, version: Version) {
         "output",
         &to_network
             .drop()
-            .because("other nodes would take this one for a holder"),
+            .with_comment("other nodes would take this one for a holder"),
     );
     if !version.is_ipv4() {
         let advertisement = from_hidden.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT);
@@ -774,7 +800,7 @@ fn add_silencing(batch: &mut Batch, version: Version) {
             "output",
             &advertisement
                 .drop()
-                .because("only the holder answers for the VIP"),
+                .with_comment("only the holder answers for the VIP"),
         );
     }
 }
@@ -783,24 +809,33 @@ fn add_silencing(batch: &mut Batch, version: Version) {
 /// holder, while this node has the VIP's address without holding it. Such clients run on the node
 /// or in its containers, or have a stale entry in their ARP cache. The chains run before DNAT, so
 /// they also cover the published ports of containers.
-fn add_closed_ports(batch: &mut Batch, version: Version, served: &[ServedPorts]) {
+fn add_closed_port_chains(batch: &mut Batch, version: Version, served: &[ServedPorts]) {
     batch.add_chain("served", "the ports of services, and local_ports");
-    for ports in served.iter().filter(|ports| version.has(ports.first.ip())) {
+    for ports in served
+        .iter()
+        .filter(|ports| version.is_version_of(ports.first.ip()))
+    {
         let transport = Rule::new().protocol_is(ports.transport.number());
         batch.add_rule(
             "served",
             &version.only_to_ports(transport.clone(), ports).accept(),
         );
         if ports.transport == Transport::Udp {
-            let from_vip = version.source(transport).in_set("closed");
+            let from_vip = version.load_source(transport).in_set("closed");
             let reply = from_vip.port_is_within(SOURCE_PORT, ports).accept();
-            batch.add_rule("served", &reply.because("a reply to a client on this node"));
+            batch.add_rule(
+                "served",
+                &reply.with_comment("a reply to a client on this node"),
+            );
         }
     }
     let datagram = version
-        .destination(to(version, "closed").only_udp())
+        .load_destination(match_destination_in_set(version, "closed").only_udp())
         .in_set("on_link");
-    let clients = [to(version, "closed").only_first_syn(), datagram];
+    let clients = [
+        match_destination_in_set(version, "closed").only_first_syn(),
+        datagram,
+    ];
     let served = Rule::new().jump("served");
     // The rules outlast the addresses by a moment, in which own clients reach the holder again.
     let local = Rule::new().only_to_this_host();
@@ -809,10 +844,13 @@ fn add_closed_ports(batch: &mut Batch, version: Version, served: &[ServedPorts])
         local.reject_by_icmp(version),
     ];
     let stale = [
-        version.destination(Rule::new()).not_in_set("on_link"),
-        place(version, Rule::new()).in_set("places"),
+        version.load_destination(Rule::new()).not_in_set("on_link"),
+        load_destination_and_interface(version, Rule::new()).in_set("places"),
     ];
-    let stale = stale.map(|rule| rule.drop().because("the next attempt reaches the holder"));
+    let stale = stale.map(|rule| {
+        rule.drop()
+            .with_comment("the next attempt reaches the holder")
+    });
     let comment = "only the holder serves the other ports";
     batch.add_chain("closed", comment);
     // With `br_netfilter`, the replies of the spread check get here before their own rule.
@@ -821,7 +859,11 @@ fn add_closed_ports(batch: &mut Batch, version: Version, served: &[ServedPorts])
         .destination_port_is(spread_check::PORT);
     batch.add_rules(
         "closed",
-        &[crossing().accept(), check.accept(), served.clone()],
+        &[
+            match_bridged_frame_for_other_host().accept(),
+            check.accept(),
+            served.clone(),
+        ],
     );
     batch.add_rules("closed", &stale);
     batch.add_chain("own_closed", comment);
@@ -838,33 +880,40 @@ fn add_closed_ports(batch: &mut Batch, version: Version, served: &[ServedPorts])
 
 /// Adds the chains that send this node's path checks out although it has the VIP's address itself,
 /// and let their replies in.
-fn add_path_checks(batch: &mut Batch, version: Version) {
-    let (kind, length) = version.connection();
+fn add_path_check_chains(batch: &mut Batch, version: Version) {
+    let (kind, length) = version.connection_key_type();
     let key = (kind << 6 | TYPE_PROTOCOL, length + 4);
     batch.add_dynamic_set("checks", key, None);
     // A key of the set `checks` has the address and port of the check's socket, then those of the
     // service, then the protocol. In a reply, source and destination are swapped.
 
-    let reply = version.source_and_port(version.destination_and_port(Rule::new(), 0), length / 8);
+    let reply = version.load_source_and_port(
+        version.load_destination_and_port(Rule::new(), 0),
+        length / 8,
+    );
     let with_protocol = |ends: Rule| ends.load_meta(Meta::IpProtocol, length / 4);
     let deliver = |ends| {
         let running = with_protocol(ends).in_set("checks").only_to_this_host();
-        version.destination(running).dup_towards().drop()
+        version
+            .load_destination(running)
+            .dup_towards_loaded_address()
+            .drop()
     };
 
-    let with_ttl = |ttl| version.ttl(Rule::new()).within(&[ttl], &[ttl]);
+    let with_ttl = |ttl| version.load_ttl(Rule::new()).within(&[ttl], &[ttl]);
     let far_away = octets(spread_check::foreign_address(version.any_address()));
     batch.add_chain(
         "own_check",
         "this node's path check has to leave, although the VIP is a local address",
     );
     let rules = [
-        with_protocol(version.load_connection(Rule::new())).renew_in("checks", CHECK_LIFETIME),
+        with_protocol(version.load_connection(Rule::new()))
+            .add_or_renew_in_set("checks", CHECK_LIFETIME),
         with_ttl(path_check::HOP_LIMIT_TO_NEXT).jump("copy"),
         with_ttl(path_check::HOP_LIMIT)
             .load_bytes(&far_away)
-            .dup_towards()
-            .because("along the default route"),
+            .dup_towards_loaded_address()
+            .with_comment("along the default route"),
         Rule::new().drop(),
     ];
     batch.add_rules("own_check", &rules);
@@ -880,7 +929,7 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
     // itself answers that datagram. The TTL has to be below that of a new check, or the copy would
     // be sent out again.
     let returned = version
-        .ttl(Rule::new())
+        .load_ttl(Rule::new())
         .outside(&[path_check::HOP_LIMIT], &[u8::MAX]);
     let udp_length = UDP_HEADER as u16 + path_check::QUESTION.len() as u16;
     let datagram = returned.clone().only_udp();
@@ -903,7 +952,7 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
 
 fn add_sets(batch: &mut Batch, version: Version, addresses: &[&RingAddress], rings: &Rings) {
     let mut add = |name, has: fn(&RingAddress) -> bool| {
-        let vips = version.elements(
+        let vips = version.address_set_elements(
             addresses
                 .iter()
                 .filter(|address| has(address))
@@ -930,14 +979,19 @@ fn add_sets(batch: &mut Batch, version: Version, addresses: &[&RingAddress], rin
         batch.add_dynamic_set(set, version.address, None);
     }
     for (number, addresses) in rings.values().enumerate() {
-        let vips = version.elements(addresses.iter().map(|(vip, _)| *vip));
+        let vips = version.address_set_elements(addresses.iter().map(|(vip, _)| *vip));
         batch.add_fixed_set(&format!("ring{number}"), version.address, vips);
     }
 }
 
 /// Adds the chain `copy`, which sends a copy of the packet to the next node. The kernel subtracts
 /// one from its TTL.
-fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Duration) {
+fn add_copy_to_next_node_chain(
+    batch: &mut Batch,
+    version: Version,
+    rings: &Rings,
+    lifetime: Duration,
+) {
     batch.add_chain(
         "copy",
         "send a copy to the next node of the ring; the TTL counts the steps",
@@ -947,31 +1001,35 @@ fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Dur
         .differs_from(&[libc::PACKET_HOST]);
     batch.add_rule(
         "copy",
-        &broadcast.drop().because("each node would start a circle"),
+        &broadcast
+            .drop()
+            .with_comment("each node would start a circle"),
     );
-    let forged = from_doubtful_interface(version, Rule::new()).only_without_reverse_path();
+    let forged = only_from_unadmitted_interface(version, Rule::new()).only_without_reverse_path();
     batch.add_rule(
         "copy",
         &forged
             .drop()
-            .because("a forged source from another network"),
+            .with_comment("a forged source from another network"),
     );
     for (number, (&(next, steps), addresses)) in rings.iter().enumerate() {
-        let to_vip = || to(version, &format!("ring{number}"));
+        let to_vip = || match_destination_in_set(version, &format!("ring{number}"));
         let from_client = version
-            .ttl(to_vip())
-            .outside(&TTL_RANGE.0, &[first_ttl(steps)]);
+            .load_ttl(to_vip())
+            .outside(&TTL_RANGE.0, &[initial_ttl_for_steps(steps)]);
         batch.add_rule(
             "copy",
             &version
-                .set_ttl(from_client, first_ttl(steps))
-                .because("one full circle at most"),
+                .set_ttl(from_client, initial_ttl_for_steps(steps))
+                .with_comment("one full circle at most"),
         );
 
         let interfaces = batch.add_interface_map(version, addresses.iter().copied());
-        let interface = version.next_register();
-        let counted = version.destination(to_vip()).renew_in("copied", lifetime);
-        let hop = counted.load_bytes(&octets(next_hop(addresses[0].0, next)));
+        let interface = version.register_after_address();
+        let counted = version
+            .load_destination(to_vip())
+            .add_or_renew_in_set("copied", lifetime);
+        let hop = counted.load_bytes(&octets(synthetic_next_hop_address(addresses[0].0, next)));
         let hop = hop.load(
             Header::Network,
             version.destination_offset,
@@ -983,7 +1041,9 @@ fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Dur
             .dup_to_neighbour(interface);
         batch.add_rule(
             "copy",
-            &copy.because("the address stands for the next node's MAC address: see ip neighbour"),
+            &copy.with_comment(
+                "the address stands for the next node's MAC address: see ip neighbour",
+            ),
         );
     }
 }
@@ -992,7 +1052,10 @@ fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Dur
 /// `vip`. The `dup` expression needs an IP address, and the machine may have none on the VIP's
 /// network. The address is reserved (RFC 1112 section 4) or link-local (RFC 4291 appendix A), and
 /// never appears in a packet.
-pub(crate) fn next_hop(vip: IpAddr, Mac([m0, m1, m2, m3, m4, m5]): Mac) -> IpAddr {
+pub(crate) fn synthetic_next_hop_address(
+    vip: IpAddr,
+    Mac([m0, m1, m2, m3, m4, m5]): Mac,
+) -> IpAddr {
     match vip {
         IpAddr::V4(_) => [254, m0 ^ m3, m1 ^ m4, m2 ^ m5].into(),
         IpAddr::V6(_) => [

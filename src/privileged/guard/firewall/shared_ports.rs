@@ -16,8 +16,8 @@ const PRIORITY: i32 = -320;
 
 /// Builds the nftables table that diverts the clients of `ports` to the proxy's listeners. Each is
 /// a VIP's port at which another program listens on all addresses.
-pub(crate) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
-    let mut batch = Batch::rewrite(
+pub(crate) fn build_shared_ports_table(name: &TableName, ports: &[SharedPort]) -> Batch {
+    let mut batch = Batch::rewrite_of_rules(
         Family::Inet,
         name,
         "share_port: the proxy serves a VIP's port that another program listens on",
@@ -39,9 +39,10 @@ pub(crate) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
         let listener = port.listener();
         let version = Version::of(vip.ip());
         let with_vip_at = |offset| {
-            let rule = version
-                .packet()
-                .bytes_are(Header::Network, offset, &octets(vip.ip()));
+            let rule =
+                version
+                    .match_inet_packet()
+                    .bytes_are(Header::Network, offset, &octets(vip.ip()));
             rule.protocol_is(port.transport.number())
         };
         // Match only if the VIP is a local address, because a node without the VIP may be a router
@@ -49,7 +50,7 @@ pub(crate) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
         let to_vip = with_vip_at(version.destination_offset)
             .destination_port_is(vip.port())
             .only_to_this_host();
-        batch.add_rule("prerouting", &to_vip.deliver_to(listener).accept());
+        batch.add_rule("prerouting", &to_vip.tproxy_to(listener).accept());
         // Only UDP replies need their source port rewritten. An accepted TCP connection already has
         // the VIP's port.
         if port.transport == Transport::Udp {

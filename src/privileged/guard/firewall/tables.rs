@@ -25,7 +25,7 @@ pub(crate) struct Tables {
     pub(crate) keeper: Keeper,
 }
 
-fn describe(part: Part) -> Option<(Part, Family, &'static str, &'static str)> {
+fn table_description(part: Part) -> Option<(Part, Family, &'static str, &'static str)> {
     PARTS.into_iter().find(|(known, ..)| *known == part)
 }
 
@@ -34,15 +34,15 @@ impl Tables {
     /// kernel yet.
     pub(crate) fn open(instance: u8, spare_owner: Option<OwnedFd>) -> Self {
         let mut keeper = Keeper::open();
-        keeper.use_spare_owner(spare_owner);
+        keeper.set_spare_table_owner(spare_owner);
         Self {
             instance: TableName::of_instance(instance),
             keeper,
         }
     }
 
-    pub(crate) fn name(&self, part: Part) -> TableName {
-        match describe(part) {
+    pub(crate) fn table_name(&self, part: Part) -> TableName {
+        match table_description(part) {
             Some((.., suffix, _)) => self.instance.with_suffix(suffix),
             None => self.instance.clone(),
         }
@@ -50,33 +50,35 @@ impl Tables {
 
     /// Installs `content` as the nftables table of the feature `part`. `None` removes the table,
     /// even one that an earlier guard has left.
-    pub(crate) fn set(&mut self, part: Part, content: Option<Batch>) {
-        let family = describe(part).map_or(Family::Inet, |(_, family, ..)| family);
-        let table = content.unwrap_or_else(|| Batch::removal(family, &self.name(part)));
-        self.keeper.set(Group::Main(part), vec![table]);
+    pub(crate) fn install_or_remove(&mut self, part: Part, content: Option<Batch>) {
+        let family = table_description(part).map_or(Family::Inet, |(_, family, ..)| family);
+        let table = content.unwrap_or_else(|| Batch::removal(family, &self.table_name(part)));
+        self.keeper
+            .set_desired_tables(Group::Main(part), vec![table]);
     }
 
     /// Keeps the forwarder's table out of the kernel if no service has `forward = "kernel"`. Such a
     /// table is left from a killed process or from a saved ruleset, and would divert the clients of
     /// a proxied service.
-    pub(crate) fn set_forwarding(&mut self, has_forwarder: bool) {
+    pub(crate) fn remove_forwarding_table_if_unused(&mut self, has_forwarder: bool) {
         if has_forwarder {
-            self.keeper.set(Group::Main(Part::Forwarding), Vec::new());
+            self.keeper
+                .set_desired_tables(Group::Main(Part::Forwarding), Vec::new());
         } else {
-            self.set(Part::Forwarding, None);
+            self.install_or_remove(Part::Forwarding, None);
         }
     }
 
     /// Reports to the daemon which nftables tables the kernel has refused or accepts again. A
     /// refusal of the ring's rules, which pass packets on to other nodes, is returned instead.
-    pub(super) fn report_results(&mut self, reporter: &Reporter) -> Option<io::Error> {
+    pub(super) fn report_refused_tables(&mut self, reporter: &Reporter) -> Option<io::Error> {
         let mut ring_error = None;
-        for (part, error) in self.keeper.take_results() {
-            match describe(part) {
+        for (part, error) in self.keeper.take_write_results() {
+            match table_description(part) {
                 // Most hosts don't need this table, and the missing fence shows already that the
                 // kernel has no `nf_tables`.
                 Some((Part::OwnPackets, ..)) if self.keeper.changes.is_none() => {}
-                Some((.., purpose)) => reporter.rejected(part, purpose, error),
+                Some((.., purpose)) => reporter.report_rules_result(part, purpose, error),
                 None => ring_error = error,
             }
         }
@@ -85,10 +87,10 @@ impl Tables {
 
     /// Removes the guard's nftables tables except those of the ring. These may still have to
     /// suppress ARP and ND replies for a VIP's address.
-    pub(crate) async fn remove(&mut self) {
+    pub(crate) async fn remove_all_except_ring(&mut self) {
         for (part, ..) in PARTS {
-            self.set(part, None);
+            self.install_or_remove(part, None);
         }
-        let _ = self.keeper.flush().wait().await;
+        let _ = self.keeper.request_barrier().wait().await;
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct Echo {
 }
 
 /// Opens a raw socket with the protocol and the interface of `other`.
-fn open_like(other: &Socket) -> io::Result<Socket> {
+fn open_similar_raw_socket(other: &Socket) -> io::Result<Socket> {
     let socket = Socket::new(other.domain()?, Type::RAW.nonblocking(), other.protocol()?)?;
     socket.bind_device(other.device()?.as_deref())?;
     Ok(socket)
@@ -69,11 +69,11 @@ impl Echo {
             (IpAddr::V6(_), Some(socket)) => (socket, REQUEST_IPV6),
             (IpAddr::V6(_), None) => return,
         };
-        let request = request(kind, self.identifier);
+        let request = encode_echo_request(kind, self.identifier);
         let sent = socket.send_to(&request, &to);
         // Requests for vacant addresses wait for ARP or ND, and hundreds of them fill the send buffer.
         if sent.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-            let _ = open_like(socket).and_then(|spare| spare.send_to(&request, &to));
+            let _ = open_similar_raw_socket(socket).and_then(|spare| spare.send_to(&request, &to));
         }
     }
 
@@ -85,7 +85,9 @@ impl Echo {
             let Ok(length) = (&self.ipv4).read(&mut packet) else {
                 break;
             };
-            replied.extend(replying_ipv4(&packet[..length], self.identifier).map(IpAddr::from));
+            replied.extend(
+                ipv4_echo_reply_sender(&packet[..length], self.identifier).map(IpAddr::from),
+            );
         }
         let Some(ipv6) = &self.ipv6 else {
             return replied;
@@ -96,7 +98,7 @@ impl Echo {
             else {
                 break;
             };
-            if is_reply(
+            if is_own_echo_reply(
                 &packet[..length.min(MAX_PACKET)],
                 REPLY_IPV6,
                 self.identifier,
@@ -110,20 +112,21 @@ impl Echo {
 }
 
 /// The sender of an IPv4 packet, if that is a reply to a request with this identifier.
-fn replying_ipv4(packet: &[u8], identifier: u16) -> Option<Ipv4Addr> {
+fn ipv4_echo_reply_sender(packet: &[u8], identifier: u16) -> Option<Ipv4Addr> {
     let header_length = usize::from(packet.first()? & 0x0f) * 4;
     let sender: &[u8; 4] = packet.get(12..16)?.first_chunk()?;
-    is_reply(packet.get(header_length..)?, REPLY, identifier).then_some(Ipv4Addr::from(*sender))
+    is_own_echo_reply(packet.get(header_length..)?, REPLY, identifier)
+        .then_some(Ipv4Addr::from(*sender))
 }
 
-fn is_reply(message: &[u8], kind: u8, identifier: u16) -> bool {
+fn is_own_echo_reply(message: &[u8], kind: u8, identifier: u16) -> bool {
     message
         .first_chunk::<HEADER>()
         .is_some_and(|header| header[..2] == [kind, 0] && header[4..6] == identifier.to_be_bytes())
 }
 
 /// An echo request with sequence number 0 and without data.
-fn request(kind: u8, identifier: u16) -> [u8; HEADER] {
+fn encode_echo_request(kind: u8, identifier: u16) -> [u8; HEADER] {
     let (sum, carry) = (u16::from(kind) << 8).overflowing_add(identifier);
     let checksum = !(sum + u16::from(carry));
     let [c, d] = checksum.to_be_bytes();
@@ -138,7 +141,7 @@ mod tests {
     #[test]
     fn the_words_of_a_request_with_its_checksum_add_up_to_ffff() {
         for identifier in [0, 1, 0xf7ff, 0xf800, 0xffff] {
-            let words = request(REQUEST, identifier);
+            let words = encode_echo_request(REQUEST, identifier);
             let sum: u32 = words
                 .chunks(2)
                 .map(|w| u32::from(u16::from_be_bytes([w[0], w[1]])))
@@ -158,12 +161,14 @@ mod tests {
             packet
         };
         assert_eq!(
-            replying_ipv4(&packet(REPLY, 7), 7),
+            ipv4_echo_reply_sender(&packet(REPLY, 7), 7),
             Some(Ipv4Addr::new(192, 168, 56, 69))
         );
-        assert_eq!(replying_ipv4(&packet(REPLY, 8), 7), None);
-        assert_eq!(replying_ipv4(&packet(REQUEST, 7), 7), None);
+        assert_eq!(ipv4_echo_reply_sender(&packet(REPLY, 8), 7), None);
+        assert_eq!(ipv4_echo_reply_sender(&packet(REQUEST, 7), 7), None);
         let whole = packet(REPLY, 7);
-        assert!((0..whole.len()).all(|length| replying_ipv4(&whole[..length], 7).is_none()));
+        assert!(
+            (0..whole.len()).all(|length| ipv4_echo_reply_sender(&whole[..length], 7).is_none())
+        );
     }
 }

@@ -20,7 +20,7 @@ const MAX_ADDRESSES: usize = 512;
 /// A BPF filter that accepts neighbour advertisements (RFC 4861 section 4.4), and the solicitations
 /// that machines send before they use an address: those from the unspecified address (RFC 4862
 /// section 5.4.3).
-pub(super) fn neighbour_discovery() -> [SockFilter; 10] {
+pub(super) fn neighbour_discovery_filter() -> [SockFilter; 10] {
     const ICMPV6: u32 = 58;
     const SOLICITATION: u32 = 135;
     const ADVERTISEMENT: u32 = 136;
@@ -42,7 +42,7 @@ pub(super) fn neighbour_discovery() -> [SockFilter; 10] {
 
 /// A filter that accepts the ARP packets that claim or probe one of the addresses (RFC 5227 section
 /// 2.1.1). With too many addresses the filter is empty, and so accepts all packets.
-pub(super) fn arp(addresses: &[IpAddr]) -> Vec<SockFilter> {
+pub(super) fn arp_filter_for_addresses(addresses: &[IpAddr]) -> Vec<SockFilter> {
     // Load the sender's address. If it is 0.0.0.0, the packet is a probe, so compare the target's
     // address instead.
     let mut filter = vec![
@@ -137,8 +137,11 @@ mod tests {
             arp::probe(other, MAC).to_vec(),
             vec![0; 10],
         ];
-        assert_eq!(accepted(&super::arp(&addresses), &packets), [0, 2, 3]);
-        assert!(accepted(&super::arp(&[]), &packets).is_empty());
+        assert_eq!(
+            accepted(&super::arp_filter_for_addresses(&addresses), &packets),
+            [0, 2, 3]
+        );
+        assert!(accepted(&super::arp_filter_for_addresses(&[]), &packets).is_empty());
     }
 
     #[test]
@@ -150,10 +153,13 @@ mod tests {
         };
         let last = announcement(Ipv4Addr::from_bits(0xc000_0200 + MAX_ADDRESSES as u32 - 1));
         assert_eq!(
-            accepted(&super::arp(&addresses(MAX_ADDRESSES as u32)), &[last]),
+            accepted(
+                &super::arp_filter_for_addresses(&addresses(MAX_ADDRESSES as u32)),
+                &[last]
+            ),
             [0]
         );
-        assert!(super::arp(&addresses(MAX_ADDRESSES as u32 + 1)).is_empty());
+        assert!(super::arp_filter_for_addresses(&addresses(MAX_ADDRESSES as u32 + 1)).is_empty());
     }
 
     #[test]
@@ -170,6 +176,6 @@ mod tests {
             packet(6, 136, 0xfe),
             vec![0; 20],
         ];
-        assert_eq!(accepted(&neighbour_discovery(), &packets), [0, 1]);
+        assert_eq!(accepted(&neighbour_discovery_filter(), &packets), [0, 1]);
     }
 }

@@ -17,7 +17,7 @@ use self::neighbours::Neighbours;
 use crate::clock::now;
 use crate::guard::kernel::{InterfaceAddress, InterfaceEvent, Kernel, Link};
 use crate::guard::protocol::GuardConfig;
-use crate::guard::reporter::{KernelError, Reporter, and_more};
+use crate::guard::reporter::{KernelError, Reporter, and_n_more_suffix};
 use crate::netlink::rule::interface_name;
 use chinthe_config::TUNNEL;
 use chinthe_core::guard::{GuardVip, InterfaceIndex, Report, VipIndex, VipReport};
@@ -75,21 +75,21 @@ pub(crate) struct Update {
 }
 
 /// Reads the interface with this name and its addresses. `None` and no addresses if it is missing.
-async fn read_state(
+async fn read_link_and_addresses(
     kernel: &Kernel,
     name: &str,
 ) -> Result<(Option<Link>, Vec<InterfaceAddress>), KernelError> {
     let link = kernel
         .link(name)
         .await
-        .map_err(KernelError::during("read the interfaces"))?;
+        .map_err(KernelError::for_action("read the interfaces"))?;
     let Some(link) = link else {
         return Ok((None, Vec::new()));
     };
     let addresses = kernel
-        .addresses(link.index)
+        .usable_addresses(link.index)
         .await
-        .map_err(KernelError::during("read the addresses"))?;
+        .map_err(KernelError::for_action("read the addresses"))?;
     Ok((Some(link), addresses))
 }
 
@@ -126,7 +126,7 @@ impl Interface {
 
     /// The interface's primary name, padded for nftables rules. The configuration may use an
     /// alternative name, which rules don't match.
-    pub(crate) fn name_in_rules(&self) -> [u8; 16] {
+    pub(crate) fn name_for_nftables(&self) -> [u8; 16] {
         interface_name(
             self.open
                 .as_ref()
@@ -149,7 +149,7 @@ impl Interface {
     /// Updates this record from the interface's state in the kernel. A new interface gets new
     /// sockets. `node` is the node's own address, and `is_vip` recognizes the addresses of all
     /// VIPs.
-    fn adapt(
+    fn update_from_kernel_state(
         &mut self,
         link: Option<Link>,
         mut own: Vec<InterfaceAddress>,
@@ -164,8 +164,8 @@ impl Interface {
         // requests.
         own.sort_by_key(|address| address.ip != node);
         let before = self.open.as_ref().map_or(&[][..], |open| &open.own);
-        update_lost_at(&mut self.ipv4_lost_at, before, &own, |ip| ip.is_ipv4());
-        update_lost_at(&mut self.ipv6_lost_at, before, &own, is_routable_ipv6);
+        update_address_loss_time(&mut self.ipv4_lost_at, before, &own, |ip| ip.is_ipv4());
+        update_address_loss_time(&mut self.ipv6_lost_at, before, &own, is_routable_ipv6);
         if own.iter().any(|address| address.ip.is_ipv4()) {
             self.waits_until = Time::ZERO;
         }
@@ -182,7 +182,7 @@ impl Interface {
             None => OpenInterface::new(&self.name, link.clone(), &self.vips)?,
         };
         let sources: Vec<IpAddr> = own.iter().map(|address| address.ip).collect();
-        open.neighbours.set_sources(link.mac, &sources);
+        open.neighbours.set_source_addresses(link.mac, &sources);
         open.link = link;
         open.own = own;
         self.open = Some(open);
@@ -191,7 +191,7 @@ impl Interface {
 
     /// The time at which the interface becomes unusable because it has lost its own addresses, if
     /// that is still to come.
-    fn loss_counts_at(&self, now: Time) -> Option<Time> {
+    fn address_loss_deadline(&self, now: Time) -> Option<Time> {
         let lost_at = self.ipv4_lost_at.into_iter().chain(self.ipv6_lost_at);
         lost_at
             .map(|at| at + ADDRESS_PAUSE)
@@ -202,7 +202,7 @@ impl Interface {
     /// The sender address to put into ARP requests in place of a VIP that this node has without
     /// holding it: an own address of the same subnet, or else 0.0.0.0 (RFC 5227 section 1.1).
     pub(crate) fn arp_sender_for(&self, vip: Ipv4Addr) -> Ipv4Addr {
-        match self.own_address_beside(vip.into()) {
+        match self.own_address_in_subnet_of(vip.into()) {
             Some(IpAddr::V4(address)) => address,
             Some(IpAddr::V6(_)) | None => Ipv4Addr::UNSPECIFIED,
         }
@@ -210,18 +210,18 @@ impl Interface {
 
     /// Whether an own address of the interface brings a route to the subnet of a VIP.
     pub(crate) fn reaches_subnet_of(&self, vip: IpAddr) -> bool {
-        self.own_address_beside(vip).is_some()
+        self.own_address_in_subnet_of(vip).is_some()
     }
 
     /// The interface's first own address in the subnet of a VIP.
-    fn own_address_beside(&self, vip: IpAddr) -> Option<IpAddr> {
+    fn own_address_in_subnet_of(&self, vip: IpAddr) -> Option<IpAddr> {
         let mut own = self.open.as_ref()?.own.iter();
         Some(own.find(|own| own.has_in_subnet(vip))?.ip)
     }
 
     /// The addresses of a VIP whose subnet is unknown, because the interface has no own address in
     /// it and the VIP has no prefix length. Empty if the interface is missing.
-    fn unknown_subnets(&self, vip: &GuardVip) -> impl Iterator<Item = IpAddr> {
+    fn addresses_with_unknown_subnet(&self, vip: &GuardVip) -> impl Iterator<Item = IpAddr> {
         let is_configured = |address| vip.subnets.iter().any(|(known, _)| *known == address);
         let is_on_link = self.open.is_some() && !vip.is_routed;
         let on_link = if is_on_link { &vip.addresses[..] } else { &[] };
@@ -232,14 +232,20 @@ impl Interface {
 
     /// The interface's state for a VIP with these addresses: down, or usable for all, some or none
     /// of the addresses.
-    fn state_for(&self, vip: &[IpAddr]) -> LinkState {
+    fn link_state_for_vip(&self, vip: &[IpAddr]) -> LinkState {
         let Some(OpenInterface { link, .. }) = self.open.as_ref().filter(|open| open.link.up)
         else {
             return LinkState::Down;
         };
-        if vip.iter().all(|address| self.can_have(*address)) {
+        if vip
+            .iter()
+            .all(|address| self.is_usable_for_address(*address))
+        {
             LinkState::Up
-        } else if vip.iter().any(|address| self.can_have(*address)) {
+        } else if vip
+            .iter()
+            .any(|address| self.is_usable_for_address(*address))
+        {
             LinkState::Partial
         } else if vip.iter().any(IpAddr::is_ipv6) && !link.has_ipv6 {
             LinkState::AddressRefused
@@ -250,7 +256,7 @@ impl Interface {
 
     /// Whether the interface is usable for a VIP address of this IP version: it has not lost its
     /// own addresses of that version, and doesn't still wait for its first one.
-    pub(crate) fn can_have(&self, vip: IpAddr) -> bool {
+    pub(crate) fn is_usable_for_address(&self, vip: IpAddr) -> bool {
         let now = now();
         let is_lost =
             |lost_at: Option<Time>| lost_at.is_some_and(|at| now.since(at) >= ADDRESS_PAUSE);
@@ -263,7 +269,7 @@ impl Interface {
 }
 
 /// Stores when an interface has lost its last own address of one IP version.
-fn update_lost_at(
+fn update_address_loss_time(
     lost_at: &mut Option<Time>,
     before: &[InterfaceAddress],
     own: &[InterfaceAddress],
@@ -284,9 +290,9 @@ fn is_routable_ipv6(address: IpAddr) -> bool {
 impl OpenInterface {
     fn new(name: &str, link: Link, vips: &[IpAddr]) -> Result<Self, KernelError> {
         let neighbours = Neighbours::open(link.index, vips);
-        let neighbours = neighbours.map_err(KernelError::during("open a packet socket"))?;
+        let neighbours = neighbours.map_err(KernelError::for_action("open a packet socket"))?;
         let echo = Echo::open(name, vips.iter().any(IpAddr::is_ipv6));
-        let echo = echo.map_err(KernelError::during("open a raw socket"))?;
+        let echo = echo.map_err(KernelError::for_action("open a raw socket"))?;
         Ok(Self {
             link,
             own: Vec::new(),
@@ -346,8 +352,8 @@ impl Interfaces {
                         .any(|vip| vip.addresses.contains(address))
                         || config.former_addresses.contains(address)
                 };
-                let (link, addresses) = read_state(&kernel, &vip.interface).await?;
-                new.adapt(link, addresses, config.address, is_vip)?;
+                let (link, addresses) = read_link_and_addresses(&kernel, &vip.interface).await?;
+                new.update_from_kernel_state(link, addresses, config.address, is_vip)?;
                 all.push(new);
             }
             vips.push(AttachedVip {
@@ -375,7 +381,7 @@ impl Interfaces {
     }
 
     /// The interface of a VIP.
-    pub(crate) fn of(&self, vip: VipIndex) -> &Interface {
+    pub(crate) fn interface_of_vip(&self, vip: VipIndex) -> &Interface {
         &self.all[self.vips[vip].interface]
     }
 
@@ -392,12 +398,14 @@ impl Interfaces {
 
     /// Whether the VIP's interface is up and usable for all of the VIP's addresses.
     pub(crate) fn is_usable_for(&self, vip: VipIndex) -> bool {
-        self.of(vip).state_for(&self.vips[vip].config.addresses) == LinkState::Up
+        self.interface_of_vip(vip)
+            .link_state_for_vip(&self.vips[vip].config.addresses)
+            == LinkState::Up
     }
 
     /// Whether a MAC address belongs to this machine. Linux also answers ARP requests for the
     /// addresses of other interfaces, so a second interface on the same network answers for a VIP.
-    pub(crate) fn is_own(&self, mac: Mac) -> bool {
+    pub(crate) fn is_own_mac(&self, mac: Mac) -> bool {
         self.links.values().any(|own| own.mac == mac)
     }
 
@@ -432,7 +440,7 @@ impl Interfaces {
 
     /// Reads the state of an interface from the kernel, and returns how it has changed. `None` if
     /// reading fails.
-    pub(crate) async fn update(&mut self, at: InterfaceIndex) -> Option<Update> {
+    pub(crate) async fn reread_interface(&mut self, at: InterfaceIndex) -> Option<Update> {
         let Self {
             kernel,
             reporter,
@@ -442,13 +450,15 @@ impl Interfaces {
         } = self;
         let interface = &mut self.all[at];
         let report = |name: &str, KernelError { action, error }| {
-            reporter.trouble(format!("interface `{name}`: can't {action}: {error}"));
+            reporter.report_trouble(format!("interface `{name}`: can't {action}: {error}"));
         };
-        let state = reporter.wait_for(read_state(kernel, &interface.name)).await;
+        let state = reporter
+            .await_with_heartbeats(read_link_and_addresses(kernel, &interface.name))
+            .await;
         let (link, addresses) = state.map_err(|error| report(&interface.name, error)).ok()?;
         let present = addresses
             .iter()
-            .filter(|address| address.is_single())
+            .filter(|address| address.has_host_prefix())
             .map(|address| address.ip)
             .collect();
         let is_vip = |address: &IpAddr| {
@@ -458,7 +468,7 @@ impl Interfaces {
         let was_up = interface.is_up();
         let former_index = interface.index();
         let former_mac = interface.mac();
-        if let Err(error) = interface.adapt(link, addresses, *node, is_vip) {
+        if let Err(error) = interface.update_from_kernel_state(link, addresses, *node, is_vip) {
             report(&interface.name, error);
         }
         let is_replaced = (former_index, former_mac) != (interface.index(), interface.mac());
@@ -473,14 +483,14 @@ impl Interfaces {
     /// Removes the interface's unresolved neighbour entries, so that the kernel asks for them again
     /// at once. They could not be resolved because the link was down, or because the fence dropped
     /// the requests after the MAC address had changed.
-    pub(crate) async fn forget_unresolved(&self, at: InterfaceIndex) {
+    pub(crate) async fn remove_unresolved_neighbours(&self, at: InterfaceIndex) {
         let interface = &self.all[at];
         if let Err(error) = self
             .reporter
-            .wait_for(self.kernel.forget_unresolved(interface.index()))
+            .await_with_heartbeats(self.kernel.remove_unresolved_neighbours(interface.index()))
             .await
         {
-            self.reporter.trouble(format!(
+            self.reporter.report_trouble(format!(
                 "can't clear the neighbour table of {}: {error}",
                 interface.name
             ));
@@ -488,26 +498,30 @@ impl Interfaces {
     }
 
     /// Reports for each VIP whether its interface is usable, if that has changed.
-    pub(crate) fn report_links(&mut self) {
+    pub(crate) fn report_link_states(&mut self) {
         let now = now();
         self.recheck_at = None;
         for vip in &mut self.vips {
             let interface = &self.all[vip.interface];
-            let state = interface.state_for(&vip.config.addresses);
+            let state = interface.link_state_for_vip(&vip.config.addresses);
             let mac = interface.mac();
             let next = match state {
-                LinkState::Up => interface.loss_counts_at(now),
+                LinkState::Up => interface.address_loss_deadline(now),
                 _ => Some(now + RECHECK_INTERVAL),
             };
             self.recheck_at = self.recheck_at.into_iter().chain(next).min();
-            let knows_subnet = interface.unknown_subnets(&vip.config).next().is_none();
+            let knows_subnet = interface
+                .addresses_with_unknown_subnet(&vip.config)
+                .next()
+                .is_none();
             let report = VipReport::Link {
                 state,
                 mac,
                 knows_subnet,
             };
             if vip.reported.replace(report.clone()).as_ref() != Some(&report) {
-                self.reporter.add(&Report::Vip(vip.config.id, report));
+                self.reporter
+                    .queue_report(&Report::Vip(vip.config.id, report));
             }
         }
     }
@@ -520,15 +534,15 @@ impl Interfaces {
                  config, interface, ..
              }| {
                 self.all[*interface]
-                    .unknown_subnets(config)
+                    .addresses_with_unknown_subnet(config)
                     .map(|address| (address, &config.interface))
             },
         );
         if let Some((address, interface)) = unknown.next() {
-            self.reporter.trouble(format!(
+            self.reporter.report_trouble(format!(
                 "{interface} has no address in the subnet of the VIP {address}{}: hosts of this subnet get no reply unless the VIP is \
                  written with its prefix length",
-                and_more(1 + unknown.count())
+                and_n_more_suffix(1 + unknown.count())
             ));
         }
     }

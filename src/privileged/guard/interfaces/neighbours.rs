@@ -12,7 +12,7 @@ use socket2::{Domain, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
 use super::filter::{self, MAX_PACKET};
-use crate::launcher::channel::async_socket;
+use crate::launcher::channel::register_with_tokio;
 use crate::netlink::Version;
 use crate::netlink::renewal::link_address;
 use chinthe_core::Mac;
@@ -48,27 +48,34 @@ impl Neighbours {
     /// Opens the ARP and ND sockets for these VIPs on the interface with this index. Needs a tokio
     /// runtime. Call [`set_source_addresses`](Self::set_source_addresses) before sending.
     pub(crate) fn open(interface: u32, vips: &[IpAddr]) -> io::Result<Self> {
-        let arp = PacketSocket::open(interface, ETHERTYPE_ARP, &filter::arp(vips))?;
+        let arp = PacketSocket::open(
+            interface,
+            ETHERTYPE_ARP,
+            &filter::arp_filter_for_addresses(vips),
+        )?;
         let ndp = if vips.iter().any(IpAddr::is_ipv6) {
-            let socket =
-                PacketSocket::open(interface, ETHERTYPE_IPV6, &filter::neighbour_discovery())?;
-            Some(async_socket(socket)?)
+            let socket = PacketSocket::open(
+                interface,
+                ETHERTYPE_IPV6,
+                &filter::neighbour_discovery_filter(),
+            )?;
+            Some(register_with_tokio(socket)?)
         } else {
             None
         };
         Ok(Self {
             mac: Mac::default(),
-            arp: async_socket(arp)?,
+            arp: register_with_tokio(arp)?,
             all_arp: PacketSocket::open(interface, ETHERTYPE_ARP, &[])?,
             own_ipv4: Ipv4Addr::UNSPECIFIED,
             ndp,
             own_ipv6: Ipv6Addr::UNSPECIFIED,
-            _groups: join_groups(interface, vips),
+            _groups: join_solicited_node_groups(interface, vips),
         })
     }
 
     /// Sets the MAC address and the own addresses of the interface, the preferred one first.
-    pub(crate) fn set_sources(&mut self, mac: Mac, own: &[IpAddr]) {
+    pub(crate) fn set_source_addresses(&mut self, mac: Mac, own: &[IpAddr]) {
         self.mac = mac;
         let ipv4 = own.iter().find_map(|address| match address {
             IpAddr::V4(address) => Some(*address),
@@ -98,7 +105,11 @@ impl Neighbours {
 
     /// Sends an ARP request or neighbour solicitation for `address`, to see whether that machine is
     /// reachable. With `mac` it goes only to that MAC address.
-    pub(crate) fn ask(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
+    pub(crate) fn send_neighbour_request(
+        &self,
+        address: IpAddr,
+        mac: Option<Mac>,
+    ) -> io::Result<()> {
         match address {
             IpAddr::V4(address) => {
                 self.send_arp(&arp::request(address, self.own_ipv4, self.mac), mac)
@@ -112,7 +123,7 @@ impl Neighbours {
 
     /// Sends an ARP request or neighbour solicitation for `address` with `vip` as the sender, so
     /// that the machine learns the VIP's MAC address. With `mac` it goes only to that MAC address.
-    pub(crate) fn ask_from(
+    pub(crate) fn send_neighbour_request_from_vip(
         &self,
         vip: IpAddr,
         address: IpAddr,
@@ -135,7 +146,7 @@ impl Neighbours {
 
     /// Sends an ARP or ND probe, to find out whether another machine uses `address`. With `mac` it
     /// goes only to that MAC address.
-    pub(crate) fn probe(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
+    pub(crate) fn send_conflict_probe(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
         match address {
             IpAddr::V4(address) => self.send_arp(&arp::probe(address, self.mac), mac),
             IpAddr::V6(address) => self.send_ndp(
@@ -168,7 +179,7 @@ impl Neighbours {
 
     /// Reads the queued ARP packets of all other machines. Returns the IP and MAC address of each
     /// sender.
-    pub(crate) fn read_senders(&self) -> BTreeSet<(IpAddr, Mac)> {
+    pub(crate) fn read_arp_senders(&self) -> BTreeSet<(IpAddr, Mac)> {
         let mut packets = BTreeSet::new();
         self.all_arp.read_packets(&mut packets);
         let others = packets.into_iter().filter(|(_, mac)| *mac != self.mac);
@@ -275,7 +286,7 @@ impl PacketSocket {
 
 /// Joins the solicited-node multicast group of each IPv6 VIP, so that switches and this machine's
 /// interface let other machines' probes for it pass.
-fn join_groups(interface: u32, vips: &[IpAddr]) -> Option<Socket> {
+fn join_solicited_node_groups(interface: u32, vips: &[IpAddr]) -> Option<Socket> {
     let socket = Socket::new(Domain::IPV6, Type::DGRAM, None).ok()?;
     for vip in vips {
         if let IpAddr::V6(vip) = vip {

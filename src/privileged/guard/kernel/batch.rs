@@ -58,7 +58,7 @@ struct BatchItem {
 }
 
 impl BatchItem {
-    fn refusal(&self, error: io::Error) -> (IpAddr, io::Error) {
+    fn address_and_error(&self, error: io::Error) -> (IpAddr, io::Error) {
         match self.route {
             Some(route) => (
                 self.address,
@@ -90,8 +90,8 @@ impl Batch {
     }
 
     /// Adds an address of a VIP to an interface with a short lifetime, or restarts that lifetime.
-    pub(crate) fn lease(&mut self, interface: u32, address: IpAddr) {
-        self.lease_with(
+    pub(crate) fn lease_address(&mut self, interface: u32, address: IpAddr) {
+        self.lease_address_by_message(
             address_message(interface, address, host_prefix(address)),
             address,
         );
@@ -102,10 +102,14 @@ impl Batch {
     pub(crate) fn lease_on_loopback(&mut self, address: IpAddr) {
         let mut message = address_message(LOOPBACK, address, host_prefix(address));
         message.header.scope = AddressScope::Host;
-        self.lease_with(message, address);
+        self.lease_address_by_message(message, address);
     }
 
-    pub(super) fn lease_with(&mut self, mut message: AddressMessage, address: IpAddr) {
+    pub(super) fn lease_address_by_message(
+        &mut self,
+        mut message: AddressMessage,
+        address: IpAddr,
+    ) {
         let mut lease = CacheInfo::default();
         lease.ifa_valid = self.lease_seconds;
         lease.ifa_preferred = 0;
@@ -135,7 +139,7 @@ impl Batch {
     }
 
     /// Adds a route to the subnet of a VIP, or renews it.
-    pub(crate) fn connect(&mut self, interface: u32, address: IpAddr, prefix: u8) {
+    pub(crate) fn add_subnet_route(&mut self, interface: u32, address: IpAddr, prefix: u8) {
         let mut message = route_message(interface, address, prefix);
         let flags = if address.is_ipv4() {
             message
@@ -179,7 +183,7 @@ impl Batch {
 
     /// Removes the route to the subnet of a VIP. The kernel would keep it while this node still has
     /// the VIP's address on the loopback interface.
-    pub(crate) fn disconnect(&mut self, interface: u32, address: IpAddr, prefix: u8) {
+    pub(crate) fn remove_subnet_route(&mut self, interface: u32, address: IpAddr, prefix: u8) {
         let mut message = route_message(interface, address, prefix);
         if address.is_ipv4() {
             message
@@ -223,7 +227,7 @@ impl Batch {
                 table,
                 destination,
             } => {
-                let message = NewRoute(table_route(path, table, destination));
+                let message = NewRoute(source_routing_route_message(path, table, destination));
                 // An interface that is gone or down needs no routes.
                 let harmless = &[ENODEV, ENETDOWN, ENETUNREACH];
                 self.push(
@@ -248,7 +252,7 @@ impl Batch {
                 table,
                 destination,
             } => {
-                let message = DelRoute(table_route(path, table, destination));
+                let message = DelRoute(source_routing_route_message(path, table, destination));
                 self.push(destination.first, message, 0, &[ESRCH, ENOENT, ENODEV]);
             }
             Entry::Rule { source, table } => {
@@ -268,7 +272,7 @@ impl Batch {
     }
 
     /// Removes an address of a VIP.
-    pub(crate) fn remove(&mut self, interface: u32, address: IpAddr) {
+    pub(crate) fn remove_address(&mut self, interface: u32, address: IpAddr) {
         self.remove_with_prefix(interface, address, host_prefix(address));
     }
 
@@ -298,7 +302,7 @@ impl Batch {
                 (other.interface, other.ip, other.prefix) == (address.interface, address.ip, 32)
             };
             if !all.iter().any(has_single) {
-                self.remove(address.interface, address.ip);
+                self.remove_address(address.interface, address.ip);
             }
         }
     }
@@ -335,14 +339,15 @@ impl Batch {
                         let change = changes
                             .get(sequence as usize)
                             .filter(|change| !change.harmless.contains(&code));
-                        refused.extend(
-                            change.map(|change| change.refusal(io::Error::from_raw_os_error(code))),
-                        );
+                        refused.extend(change.map(|change| {
+                            change.address_and_error(io::Error::from_raw_os_error(code))
+                        }));
                     }
                 }
                 Err(error) => {
-                    let error =
-                        |change: &BatchItem| change.refusal(io::Error::other(error.to_string()));
+                    let error = |change: &BatchItem| {
+                        change.address_and_error(io::Error::other(error.to_string()))
+                    };
                     refused.extend(changes.iter().map(error));
                 }
             }
@@ -418,7 +423,7 @@ pub(super) fn route_message(interface: u32, address: IpAddr, prefix: u8) -> Rout
         RouteScope::Universe
     };
     message.header.kind = RouteType::Unicast;
-    let subnet = subnet(address, prefix);
+    let subnet = network_address(address, prefix);
     message.attributes = vec![
         RouteAttribute::Destination(subnet.into()),
         RouteAttribute::Oif(interface),
@@ -426,7 +431,7 @@ pub(super) fn route_message(interface: u32, address: IpAddr, prefix: u8) -> Rout
     message
 }
 
-fn table_route(path: Path, table: u32, destination: Network) -> RouteMessage {
+fn source_routing_route_message(path: Path, table: u32, destination: Network) -> RouteMessage {
     let mut message = route_message(0, destination.first, destination.prefix);
     message.header.table = RouteHeader::RT_TABLE_UNSPEC;
     message.attributes = vec![
@@ -477,7 +482,7 @@ fn next_hop_route(interface: u32, vip: IpAddr, hop: IpAddr) -> Option<RouteMessa
 }
 
 /// The first address of the subnet.
-pub(crate) fn subnet(address: IpAddr, prefix: u8) -> IpAddr {
+pub(crate) fn network_address(address: IpAddr, prefix: u8) -> IpAddr {
     IpNet::new(address, prefix).map_or(address, |subnet| subnet.network())
 }
 
@@ -498,16 +503,20 @@ mod tests {
             ("2001:db8::ff:1", 112, "2001:db8::ff:0"),
             ("2001:db8::1", 0, "::"),
         ] {
-            assert_eq!(subnet(ip(address), prefix), ip(first), "{address}/{prefix}");
+            assert_eq!(
+                network_address(ip(address), prefix),
+                ip(first),
+                "{address}/{prefix}"
+            );
         }
     }
 
     #[test]
     fn only_the_last_change_of_a_request_is_acknowledged() {
         let mut batch = Batch::default();
-        batch.lease(7, ip("192.0.2.1"));
-        batch.connect(7, ip("192.0.2.1"), 24);
-        batch.remove(7, ip("2001:db8::1"));
+        batch.lease_address(7, ip("192.0.2.1"));
+        batch.add_subnet_route(7, ip("192.0.2.1"), 24);
+        batch.remove_address(7, ip("2001:db8::1"));
         let bytes = encode(&batch.changes);
         let mut at = 0;
         let mut flags = Vec::new();

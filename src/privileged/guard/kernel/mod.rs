@@ -42,13 +42,13 @@ use crate::netlink::requests::Requests;
 use chinthe_core::Mac;
 use chinthe_core::timing::SLOWEST;
 
-pub(crate) use self::batch::{Batch, subnet};
+pub(crate) use self::batch::{Batch, network_address};
 pub(crate) use self::routes::{ANY_ROUTE, Routes};
 pub(crate) use self::tables::{MAIN_TABLE, Route, Tables};
 
 /// The longest lifetime that any guard gives to an address, in seconds. It tells a VIP's lease from
 /// other addresses.
-const LONGEST_LEASE_SECONDS: u32 = SLOWEST.lease().as_secs() as u32;
+const LONGEST_LEASE_SECONDS: u32 = SLOWEST.address_lifetime().as_secs() as u32;
 /// The interface index of `lo`.
 pub(crate) const LOOPBACK: u32 = 1;
 /// The rtnetlink protocol number (`proto` in ip(8)) of the addresses and routes that the guard
@@ -92,20 +92,21 @@ impl InterfaceAddress {
             interface: message.header.index,
             ip: local_address(&message)?,
             prefix: message.header.prefix_len,
-            is_lease: is_lease(&message),
+            is_lease: has_short_lease_lifetime(&message),
             message,
         })
     }
 
     /// Whether the prefix contains only this address, as it does for a VIP that a guard has added.
-    pub(crate) fn is_single(&self) -> bool {
+    pub(crate) fn has_host_prefix(&self) -> bool {
         self.prefix == batch::host_prefix(self.ip)
     }
 
     /// Whether `other` is in the subnet of this address.
     pub(crate) fn has_in_subnet(&self, other: IpAddr) -> bool {
         self.ip.is_ipv4() == other.is_ipv4()
-            && batch::subnet(self.ip, self.prefix) == batch::subnet(other, self.prefix)
+            && batch::network_address(self.ip, self.prefix)
+                == batch::network_address(other, self.prefix)
     }
 }
 
@@ -167,11 +168,11 @@ impl Kernel {
         ];
         let (connection, _handle, messages) = rtnetlink::new_multicast_connection(&groups)?;
         tokio::spawn(connection);
-        let changes =
-            messages.filter_map(|(message, _)| std::future::ready(change(message.payload)));
+        let changes = messages
+            .filter_map(|(message, _)| std::future::ready(parse_interface_event(message.payload)));
         let queries = Requests::start("netlink", None);
         let requests = Requests::start("addresses", None);
-        let error = queries.error().or(requests.error());
+        let error = queries.start_error().or(requests.start_error());
         error.map_or(Ok((Self { queries, requests }, changes)), Err)
     }
 
@@ -182,7 +183,7 @@ impl Kernel {
         T: Parseable<[u8]> + Send + 'static,
     {
         self.queries
-            .run(move |socket| query(socket, request, flags, usize::MAX))
+            .run_on_thread(move |socket| query(socket, request, flags, usize::MAX))
             .wait()
             .await
     }
@@ -196,7 +197,7 @@ impl Kernel {
             .await
         {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
-            found => Ok(found?.first().map(link)),
+            found => Ok(found?.first().map(parse_link)),
         }
     }
 
@@ -207,13 +208,16 @@ impl Kernel {
             .query(request, NLM_F_DUMP)
             .await?
             .iter()
-            .map(link)
+            .map(parse_link)
             .collect())
     }
 
     /// The usable addresses of an interface: those whose duplicate address detection is neither
     /// running nor has failed.
-    pub(crate) async fn addresses(&self, interface: u32) -> io::Result<Vec<InterfaceAddress>> {
+    pub(crate) async fn usable_addresses(
+        &self,
+        interface: u32,
+    ) -> io::Result<Vec<InterfaceAddress>> {
         let mut addresses = self.all_addresses().await?;
         let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
         addresses.retain(|address| {
@@ -266,7 +270,7 @@ impl Kernel {
     ///
     /// Otherwise the kernel would ask for such a neighbour only once a second, and queue all
     /// packets for it until then.
-    pub(crate) async fn forget_unresolved(&self, interface: u32) -> io::Result<()> {
+    pub(crate) async fn remove_unresolved_neighbours(&self, interface: u32) -> io::Result<()> {
         let is_unresolved = |neighbour: &NeighbourMessage| {
             neighbour.header.ifindex == interface
                 && matches!(
@@ -282,7 +286,7 @@ impl Kernel {
             .filter(is_unresolved)
         {
             let removal = encode(RouteNetlinkMessage::DelNeighbour(neighbour), NLM_F_ACK, 0);
-            match self.queries.send(removal).wait().await?.accepted() {
+            match self.queries.send(removal).wait().await?.into_result() {
                 // The kernel has removed the neighbour entry meanwhile.
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
                 result => drop(result?),
@@ -299,7 +303,8 @@ fn query<T: Parseable<[u8]>>(
     flags: u16,
     limit: usize,
 ) -> io::Result<Vec<T>> {
-    let messages = netlink::request_first(socket, &encode(request, flags, 0), limit)?.accepted()?;
+    let messages = netlink::request_first_messages(socket, &encode(request, flags, 0), limit)?
+        .into_result()?;
     Ok(messages
         .iter()
         .filter_map(|message| T::parse(message).ok())
@@ -317,7 +322,7 @@ fn encode(request: RouteNetlinkMessage, flags: u16, sequence: usize) -> Vec<u8> 
     bytes
 }
 
-fn change(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<InterfaceEvent> {
+fn parse_interface_event(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<InterfaceEvent> {
     let message = match payload {
         NetlinkPayload::InnerMessage(message) => message,
         NetlinkPayload::Overrun(_) => return Some(InterfaceEvent::Unknown),
@@ -325,13 +330,13 @@ fn change(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<InterfaceEvent
     };
     match message {
         // The guard itself adds and renews these addresses, so the event shows nothing new.
-        RouteNetlinkMessage::NewAddress(message) if is_lease(&message) => None,
+        RouteNetlinkMessage::NewAddress(message) if has_short_lease_lifetime(&message) => None,
         RouteNetlinkMessage::NewAddress(message) | RouteNetlinkMessage::DelAddress(message) => {
             Some(InterfaceEvent::Address {
                 interface: message.header.index,
             })
         }
-        RouteNetlinkMessage::NewLink(message) => Some(InterfaceEvent::Link(link(&message))),
+        RouteNetlinkMessage::NewLink(message) => Some(InterfaceEvent::Link(parse_link(&message))),
         RouteNetlinkMessage::DelLink(message) => Some(InterfaceEvent::LinkRemoved {
             interface: message.header.index,
         }),
@@ -340,7 +345,7 @@ fn change(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<InterfaceEvent
 }
 
 /// Whether an address has the short lifetime with which a guard adds and renews a VIP.
-fn is_lease(message: &AddressMessage) -> bool {
+fn has_short_lease_lifetime(message: &AddressMessage) -> bool {
     message.attributes.iter().any(
         |attribute| matches!(attribute, AddressAttribute::CacheInfo(lease) if lease.ifa_valid <= LONGEST_LEASE_SECONDS),
     )
@@ -348,7 +353,7 @@ fn is_lease(message: &AddressMessage) -> bool {
 
 /// Parses an entry of the neighbour table. `None` unless it has a unicast MAC address, which means
 /// that the machine has answered at some time.
-fn neighbour(message: &NeighbourMessage) -> Option<Neighbour> {
+fn parse_neighbour(message: &NeighbourMessage) -> Option<Neighbour> {
     let address = message
         .attributes
         .iter()
@@ -399,7 +404,7 @@ fn local_address(message: &AddressMessage) -> Option<IpAddr> {
     })
 }
 
-fn link(message: &LinkMessage) -> Link {
+fn parse_link(message: &LinkMessage) -> Link {
     let flags = message.header.flags;
     let mut link = Link {
         index: message.header.index,
@@ -409,7 +414,7 @@ fn link(message: &LinkMessage) -> Link {
         mtu: 0,
         has_ipv6: false,
         is_bridge: false,
-        needs_fence: !flags.contains(LinkFlags::Loopback) && !is_port(message),
+        needs_fence: !flags.contains(LinkFlags::Loopback) && !is_bridge_or_bond_port(message),
     };
     for attribute in &message.attributes {
         match attribute {
@@ -444,7 +449,7 @@ fn has_ipv6(families: &[AfSpecUnspec]) -> bool {
 
 /// Whether an interface is a port of a bridge or a bond. An interface in a VRF also has a
 /// controller, but is no port.
-fn is_port(message: &LinkMessage) -> bool {
+fn is_bridge_or_bond_port(message: &LinkMessage) -> bool {
     let has_controller = message
         .attributes
         .iter()

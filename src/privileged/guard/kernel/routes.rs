@@ -49,7 +49,7 @@ pub(crate) struct Routes {
 
 impl Routes {
     /// Adds or renews the routes of a VIP that has these `addresses`, and routes to its `subnets`.
-    pub(crate) fn add(
+    pub(crate) fn add_vip_routes(
         &self,
         vip: &GuardedVip,
         addresses: &[IpAddr],
@@ -58,19 +58,20 @@ impl Routes {
         batch: &mut Batch,
     ) {
         // A route's gateway can be in one of the subnets, so those come first.
-        let routes = subnets.iter().chain(self.of(vip.config.id));
+        let routes = subnets.iter().chain(self.routes_of_vip(vip.config.id));
         for route in routes.filter(|route| addresses.contains(&route.source)) {
             if !vip.is_hidden && subnets.contains(route) {
-                batch.connect(interface, route.source, route.prefix);
+                batch.add_subnet_route(interface, route.source, route.prefix);
                 continue;
             }
-            let mut message = message(route, interface, table(vip.is_hidden));
+            let mut message =
+                configured_route_message(route, interface, routing_table_number(vip.is_hidden));
             if route.to.is_ipv6() {
                 message.attributes.push(batch.route_lifetime());
             }
             batch.add_route(*route, message);
             if vip.is_hidden {
-                for rule in rules(route) {
+                for rule in hidden_route_rules(route) {
                     batch.add_rule(ANY_ROUTE, rule);
                 }
             }
@@ -79,11 +80,11 @@ impl Routes {
 
     /// Removes a VIP's routes: with `is_hidden` those in the separate table for VIPs that this node
     /// has without holding them, otherwise those in the main table.
-    pub(crate) fn remove(&self, vip: &GuardVip, is_hidden: bool, batch: &mut Batch) {
+    pub(crate) fn remove_vip_routes(&self, vip: &GuardVip, is_hidden: bool, batch: &mut Batch) {
         let routed = if is_hidden { &vip.subnets[..] } else { &[] };
         let subnets = routed.iter().map(Route::to_subnet);
-        for route in self.of(vip.id).copied().chain(subnets) {
-            remove(&route, is_hidden, batch);
+        for route in self.routes_of_vip(vip.id).copied().chain(subnets) {
+            remove_route_and_rules(&route, is_hidden, batch);
         }
     }
 
@@ -91,11 +92,11 @@ impl Routes {
         for is_hidden in [false, true] {
             self.former
                 .iter()
-                .for_each(|route| remove(route, is_hidden, batch));
+                .for_each(|route| remove_route_and_rules(route, is_hidden, batch));
         }
     }
 
-    fn of(&self, vip: VipId) -> impl Iterator<Item = &Route> {
+    fn routes_of_vip(&self, vip: VipId) -> impl Iterator<Item = &Route> {
         self.configured
             .iter()
             .filter(move |(id, _)| *id == vip)
@@ -103,20 +104,23 @@ impl Routes {
     }
 }
 
-fn remove(route: &Route, is_hidden: bool, batch: &mut Batch) {
-    batch.remove_route(*route, message(route, ANY_INTERFACE, table(is_hidden)));
+fn remove_route_and_rules(route: &Route, is_hidden: bool, batch: &mut Batch) {
+    batch.remove_route(
+        *route,
+        configured_route_message(route, ANY_INTERFACE, routing_table_number(is_hidden)),
+    );
     if is_hidden {
-        for rule in rules(route) {
+        for rule in hidden_route_rules(route) {
             batch.remove_rule(ANY_ROUTE, rule);
         }
     }
 }
 
-fn table(is_hidden: bool) -> u32 {
+fn routing_table_number(is_hidden: bool) -> u32 {
     if is_hidden { HIDDEN_TABLE } else { MAIN_TABLE }
 }
 
-fn rules(route: &Route) -> [RuleMessage; 2] {
+fn hidden_route_rules(route: &Route) -> [RuleMessage; 2] {
     let rule = |table, priority| {
         let mut rule = rule_message(route.source, table, priority);
         rule.header.dst_len = route.prefix;
@@ -134,7 +138,7 @@ fn rules(route: &Route) -> [RuleMessage; 2] {
     [more_specific, rule(HIDDEN_TABLE, priority + 1)]
 }
 
-fn message(route: &Route, interface: u32, table: u32) -> RouteMessage {
+fn configured_route_message(route: &Route, interface: u32, table: u32) -> RouteMessage {
     let mut message = route_message(interface, route.to, route.prefix);
     message.attributes.push(RouteAttribute::Table(table));
     message.header.protocol = PROTOCOL;

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Range;
 
-use crate::guard::kernel::{LOOPBACK, MAIN_TABLE, Route, Tables, subnet};
+use crate::guard::kernel::{LOOPBACK, MAIN_TABLE, Route, Tables, network_address};
 
 /// The base for the numbers of the source routing tables. A daemon's tables begin at this plus its
 /// instance number times [`TABLES_PER_INSTANCE`].
@@ -44,7 +44,7 @@ impl Network {
     }
 
     fn contains(self, address: IpAddr) -> bool {
-        subnet(address, self.prefix) == self.first
+        network_address(address, self.prefix) == self.first
     }
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn table_numbers(instance: u8) -> Range<u32> {
 }
 
 /// The source routing entries that the kernel has now in the routing tables with these numbers.
-pub(crate) fn present(kernel: &Tables, numbers: &Range<u32>) -> BTreeSet<Entry> {
+pub(crate) fn installed_entries(kernel: &Tables, numbers: &Range<u32>) -> BTreeSet<Entry> {
     let routes = kernel
         .routes
         .iter()
@@ -107,7 +107,7 @@ pub(crate) fn present(kernel: &Tables, numbers: &Range<u32>) -> BTreeSet<Entry> 
 
 /// The source routing entries that the addresses `vips` on an interface need. There are none unless
 /// a VIP's subnet is also on another interface.
-pub(crate) fn needed(
+pub(crate) fn needed_entries(
     kernel: &Tables,
     interface: u32,
     vips: &[IpAddr],
@@ -116,21 +116,21 @@ pub(crate) fn needed(
     let own = kernel
         .addresses
         .iter()
-        .filter(|address| !address.is_single() && address.interface != LOOPBACK);
+        .filter(|address| !address.has_host_prefix() && address.interface != LOOPBACK);
     let own: Vec<_> = own
         .map(|address| {
             (
                 address.interface,
-                Network::new(subnet(address.ip, address.prefix), address.prefix),
+                Network::new(network_address(address.ip, address.prefix), address.prefix),
             )
         })
         .collect();
-    plan(&own, &kernel.routes, interface, vips, table)
+    compute_entries(&own, &kernel.routes, interface, vips, table)
 }
 
 /// Computes the source routing entries for the `vips` on an interface. `own` has the subnets of
 /// this machine, each with its interface.
-fn plan(
+fn compute_entries(
     own: &[(u32, Network)],
     routes: &[Route],
     interface: u32,
@@ -216,7 +216,7 @@ mod tests {
             route("0.0.0.0", 0, 100, (2, Some("192.0.2.1"))),
         ];
         let entries = |own: &[(u32, Network)], routes: &[Route]| {
-            Vec::from_iter(plan(own, routes, 3, &[ip("192.0.2.69")], 9))
+            Vec::from_iter(compute_entries(own, routes, 3, &[ip("192.0.2.69")], 9))
         };
         let to = |destination, path| Entry::Route {
             path,

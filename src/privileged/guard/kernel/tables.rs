@@ -10,7 +10,7 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, 
 use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::{InterfaceAddress, Neighbour, neighbour, query};
+use super::{InterfaceAddress, Neighbour, parse_neighbour, query};
 use crate::netlink::{self, Version};
 
 /// The number of the kernel's main routing table, which has the ordinary routes.
@@ -50,8 +50,9 @@ impl Tables {
     }
 
     fn read_blocking() -> io::Result<Self> {
-        let addresses = dump(RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
-        let neighbours = dump(RouteNetlinkMessage::GetNeighbour(
+        let addresses =
+            dump_kernel_table(RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
+        let neighbours = dump_kernel_table(RouteNetlinkMessage::GetNeighbour(
             NeighbourMessage::default(),
         ))?;
         let mut routes = Vec::new();
@@ -60,32 +61,32 @@ impl Tables {
             request.header.address_family = family;
             // Filter the reply by family, because a kernel without IPv6 answers with the routes of
             // all other families.
-            let found = dump::<RouteMessage>(RouteNetlinkMessage::GetRoute(request))?;
+            let found = dump_kernel_table::<RouteMessage>(RouteNetlinkMessage::GetRoute(request))?;
             routes.extend(
                 found
                     .iter()
                     .filter(|found| found.header.address_family == family)
-                    .map(route),
+                    .map(parse_route),
             );
         }
         let mut request = RuleMessage::default();
         request.header.family = AddressFamily::Inet;
         // This dump fails on a kernel without `CONFIG_IP_MULTIPLE_TABLES`, which has no routing
         // rules.
-        let rules = dump(RouteNetlinkMessage::GetRule(request)).unwrap_or_default();
+        let rules = dump_kernel_table(RouteNetlinkMessage::GetRule(request)).unwrap_or_default();
         Ok(Self {
             addresses: addresses
                 .into_iter()
                 .filter_map(InterfaceAddress::new)
                 .collect(),
-            neighbours: neighbours.iter().filter_map(neighbour).collect(),
+            neighbours: neighbours.iter().filter_map(parse_neighbour).collect(),
             routes,
-            rules: rules.iter().filter_map(rule).collect(),
+            rules: rules.iter().filter_map(parse_source_rule).collect(),
         })
     }
 }
 
-fn dump<T: Parseable<[u8]>>(request: RouteNetlinkMessage) -> io::Result<Vec<T>> {
+fn dump_kernel_table<T: Parseable<[u8]>>(request: RouteNetlinkMessage) -> io::Result<Vec<T>> {
     query(
         &netlink::open_socket(None, 0)?,
         request,
@@ -94,7 +95,7 @@ fn dump<T: Parseable<[u8]>>(request: RouteNetlinkMessage) -> io::Result<Vec<T>> 
     )
 }
 
-fn route(message: &RouteMessage) -> Route {
+fn parse_route(message: &RouteMessage) -> Route {
     let header = &message.header;
     let is_ipv6 = header.address_family == AddressFamily::Inet6;
     let mut route = Route {
@@ -108,7 +109,7 @@ fn route(message: &RouteMessage) -> Route {
         match attribute {
             RouteAttribute::Table(table) => route.table = *table,
             RouteAttribute::Destination(address) => {
-                route.destination = ip(address).unwrap_or(route.destination);
+                route.destination = to_ip_address(address).unwrap_or(route.destination);
             }
             RouteAttribute::Priority(metric) => route.metric = *metric,
             RouteAttribute::Oif(interface) => {
@@ -128,12 +129,12 @@ fn route(message: &RouteMessage) -> Route {
 
 fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
     attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Gateway(address) => ip(address),
+        RouteAttribute::Gateway(address) => to_ip_address(address),
         _ => None,
     })
 }
 
-fn ip(address: &RouteAddress) -> Option<IpAddr> {
+fn to_ip_address(address: &RouteAddress) -> Option<IpAddr> {
     match address {
         RouteAddress::Inet(address) => Some((*address).into()),
         RouteAddress::Inet6(address) => Some((*address).into()),
@@ -141,7 +142,7 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-fn rule(message: &RuleMessage) -> Option<(IpAddr, u32)> {
+fn parse_source_rule(message: &RuleMessage) -> Option<(IpAddr, u32)> {
     let mut source = None;
     let mut table = None;
     for attribute in &message.attributes {

@@ -50,7 +50,7 @@ pub(crate) fn tunnel_mac(node: IpAddr) -> Mac {
 
 /// Creates the tunnel interface for the node with this address. The interface is down until
 /// [`bring_tunnel_up`].
-pub(crate) fn create(batch: &mut Batch, node: IpAddr) {
+pub(crate) fn create_tunnel_interface(batch: &mut Batch, node: IpAddr) {
     let local = match node {
         IpAddr::V4(node) => InfoVxlan::Local(node),
         IpAddr::V6(node) => InfoVxlan::Local6(node),
@@ -78,7 +78,7 @@ pub(crate) fn create(batch: &mut Batch, node: IpAddr) {
 }
 
 /// Brings the tunnel interface up, with a loose reverse path filter.
-pub(crate) fn start(batch: &mut Batch) {
+pub(crate) fn bring_tunnel_up(batch: &mut Batch) {
     let mut settings = InetDevConf::default();
     settings.rp_filter = LOOSE_REVERSE_PATH;
     let settings = vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(
@@ -90,7 +90,7 @@ pub(crate) fn start(batch: &mut Batch) {
     batch.push(ANY_ROUTE, RouteNetlinkMessage::SetLink(message), 0, &[]);
 }
 
-pub(crate) fn remove(batch: &mut Batch) {
+pub(crate) fn remove_tunnel_interface(batch: &mut Batch) {
     batch.push(
         ANY_ROUTE,
         RouteNetlinkMessage::DelLink(link_message([])),
@@ -114,19 +114,19 @@ pub(crate) fn add_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
         (tunnel_mac(peer), NLM_F_REPLACE),
         (Mac::default(), NLM_F_APPEND),
     ] {
-        let message = RouteNetlinkMessage::NewNeighbour(peer_message(interface, peer, mac));
+        let message = RouteNetlinkMessage::NewNeighbour(peer_fdb_message(interface, peer, mac));
         batch.push(ANY_ROUTE, message, NLM_F_CREATE | flag, &[libc::EEXIST]);
     }
 }
 
 pub(crate) fn remove_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
     for mac in [tunnel_mac(peer), Mac::default()] {
-        let message = RouteNetlinkMessage::DelNeighbour(peer_message(interface, peer, mac));
+        let message = RouteNetlinkMessage::DelNeighbour(peer_fdb_message(interface, peer, mac));
         batch.push(ANY_ROUTE, message, 0, &[libc::ENOENT]);
     }
 }
 
-fn peer_message(interface: u32, peer: IpAddr, mac: Mac) -> NeighbourMessage {
+fn peer_fdb_message(interface: u32, peer: IpAddr, mac: Mac) -> NeighbourMessage {
     let mut message = neighbour_message(interface, peer, mac);
     message.header.family = AddressFamily::Bridge;
     message.header.state = NeighbourState::Permanent;
@@ -136,16 +136,16 @@ fn peer_message(interface: u32, peer: IpAddr, mac: Mac) -> NeighbourMessage {
 
 /// Adds the tunnel's placeholder address [`ANCHOR`] to its interface, or restarts the lifetime of
 /// that address.
-pub(crate) fn lease_anchor(batch: &mut Batch, interface: u32) {
+pub(crate) fn lease_placeholder_address(batch: &mut Batch, interface: u32) {
     let mut message = address_message(interface, ANCHOR, ANCHOR_PREFIX);
     message.header.scope = AddressScope::Link;
-    batch.lease_with(message, ANCHOR);
+    batch.lease_address_by_message(message, ANCHOR);
 }
 
 /// Adds or renews a local route for a VIP, so that the kernel accepts its packets although no
 /// interface has the address.
-pub(crate) fn accept(batch: &mut Batch, interface: u32, vip: IpAddr) {
-    let mut message = local_route(interface, vip);
+pub(crate) fn add_local_route(batch: &mut Batch, interface: u32, vip: IpAddr) {
+    let mut message = local_route_message(interface, vip);
     message.attributes.push(if vip.is_ipv4() {
         RouteAttribute::PrefSource(ANCHOR.into())
     } else {
@@ -160,16 +160,16 @@ pub(crate) fn accept(batch: &mut Batch, interface: u32, vip: IpAddr) {
 }
 
 /// Removes the local route that [`add_local_route`] has added.
-pub(crate) fn stop_accepting(batch: &mut Batch, interface: u32, vip: IpAddr) {
+pub(crate) fn remove_local_route(batch: &mut Batch, interface: u32, vip: IpAddr) {
     batch.push(
         vip,
-        RouteNetlinkMessage::DelRoute(local_route(interface, vip)),
+        RouteNetlinkMessage::DelRoute(local_route_message(interface, vip)),
         0,
         &[libc::ESRCH, libc::ENODEV],
     );
 }
 
-fn local_route(interface: u32, vip: IpAddr) -> RouteMessage {
+fn local_route_message(interface: u32, vip: IpAddr) -> RouteMessage {
     let mut message = route_message(interface, vip, host_prefix(vip));
     message.header.table = LOCAL_TABLE;
     message.header.kind = RouteType::Local;

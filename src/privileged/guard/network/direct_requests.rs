@@ -44,7 +44,7 @@ impl DirectRequests {
     /// Sends ARP or ND requests to the gateways and known machines on the interface `at`, with the
     /// just announced `vips` as the sender. That updates the caches of machines that ignore
     /// gratuitous ARP.
-    pub(crate) fn send(
+    pub(crate) fn send_after_announcement(
         &mut self,
         vips: &[IpAddr],
         at: InterfaceIndex,
@@ -59,7 +59,7 @@ impl DirectRequests {
         // Where both know a machine, the MAC address that the guard has received itself replaces
         // the kernel's, because it is more recent.
         let mut known: BTreeMap<IpAddr, Option<Mac>> =
-            in_kernel.chain(reachability.machines(at)).collect();
+            in_kernel.chain(reachability.known_neighbours(at)).collect();
         let gateways = routing.gateways(open.link.index).map(|address| Recipient {
             address,
             mac: known.remove(&address).flatten(),
@@ -67,22 +67,28 @@ impl DirectRequests {
         let mut gateways: Vec<Recipient> = gateways.collect();
         // Skip machines without a known MAC address, and the cluster's own nodes, which accept
         // gratuitous ARP.
-        known.retain(|_, mac| mac.is_some_and(|mac| !reachability.nodes().contains(&mac)));
+        known.retain(|_, mac| {
+            mac.is_some_and(|mac| !reachability.cluster_node_macs().contains(&mac))
+        });
         gateways.retain(|gateway| !vips.contains(&gateway.address));
         let others: Vec<_> = known
             .into_iter()
             .map(|(address, mac)| Recipient { address, mac })
             .collect();
-        for (vip, Recipient { address, mac }) in self.choose(vips, &gateways, &others, now()) {
+        for (vip, Recipient { address, mac }) in
+            self.choose_requests(vips, &gateways, &others, now())
+        {
             // Ignore a send error: the announcement before it has already reported that the
             // interface can't send.
-            let _ = open.neighbours.ask_from(vip, address, mac);
+            let _ = open
+                .neighbours
+                .send_neighbour_request_from_vip(vip, address, mac);
         }
     }
 
     /// Chooses the requests to send now, each as (VIP, machine). The first gateways always get one,
     /// and the other machines take turns within the rate limit.
-    fn choose(
+    fn choose_requests(
         &mut self,
         vips: &[IpAddr],
         gateways: &[Recipient],
@@ -150,7 +156,7 @@ mod tests {
             (1000, 128),
             (5000, 128),
         ] {
-            let chosen = requests.choose(
+            let chosen = requests.choose_requests(
                 &vips,
                 &gateways,
                 &others,

@@ -37,7 +37,11 @@ impl Peers {
         })
     }
 
-    pub(crate) fn set(&mut self, address: IpAddr, peers: Vec<SocketAddr>) -> io::Result<()> {
+    pub(crate) fn set_address_and_recipients(
+        &mut self,
+        address: IpAddr,
+        peers: Vec<SocketAddr>,
+    ) -> io::Result<()> {
         self.recipients = peers;
         if std::mem::replace(&mut self.address, address) != address {
             self.socket = open_socket(address)?;
@@ -47,7 +51,7 @@ impl Peers {
 
     /// Sends each resignation, a message that gives up a VIP, to all other nodes. Returns how many
     /// datagrams the kernel has refused to send.
-    pub(crate) fn resign(&mut self, resignations: Vec<Resignation>) -> u64 {
+    pub(crate) fn send_resignations(&mut self, resignations: Vec<Resignation>) -> u64 {
         let mut failures = 0;
         // Each recipient gets a socket of its own. Datagrams for a machine that is off wait for ARP or
         // ND, and would fill a common send buffer.
@@ -95,7 +99,7 @@ pub(crate) fn announce(
         };
         if let Err(error) = announced {
             failed[usize::from(address.is_ipv6())] += 1;
-            reporter.trouble(format!("can't announce {address}: {error}"));
+            reporter.report_trouble(format!("can't announce {address}: {error}"));
         }
     }
     VipReport::Announced { failed, first }
@@ -111,7 +115,11 @@ pub(crate) fn ping(addresses: &[IpAddr], interface: &Interface) {
 
 /// Sends ARP or ND probes for the addresses: as a broadcast, to one MAC address, or both, as
 /// `target` says.
-pub(crate) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Interface) {
+pub(crate) fn send_conflict_probes(
+    addresses: &[IpAddr],
+    target: ProbeTarget,
+    interface: &Interface,
+) {
     // A missing interface needs no error here, because the guard reports its state to the daemon
     // separately.
     let Some(open) = &interface.open else { return };
@@ -122,28 +130,32 @@ pub(crate) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Inter
             .into_iter()
             .chain(target.mac.map(Some))
         {
-            let _ = open.neighbours.probe(*address, recipient);
+            let _ = open.neighbours.send_conflict_probe(*address, recipient);
         }
     }
 }
 
 /// Sends ARP or ND requests to machines. A send error looks like a missing reply.
-pub(crate) fn ask(machines: Vec<(IpAddr, Option<Mac>)>, interface: &Interface) {
+pub(crate) fn send_neighbour_requests(machines: Vec<(IpAddr, Option<Mac>)>, interface: &Interface) {
     let Some(open) = &interface.open else { return };
     for (address, mac) in machines {
-        let _ = open.neighbours.ask(address, mac);
+        let _ = open.neighbours.send_neighbour_request(address, mac);
     }
 }
 
 /// Passes to the guard's state machine which other machines are on each interface's network: the
 /// senders of recent ARP packets, and the kernel's gateways and neighbours.
-pub(crate) fn read_networks(interfaces: &Interfaces, routing: &Routing, guard: &mut Guard) {
+pub(crate) fn pass_neighbours_to_guard(
+    interfaces: &Interfaces,
+    routing: &Routing,
+    guard: &mut Guard,
+) {
     let mut networks = Vec::new();
     for (at, interface) in InterfaceIndex::enumerate(&interfaces.all) {
         let Some(open) = &interface.open else {
             continue;
         };
-        for (address, mac) in open.neighbours.read_senders() {
+        for (address, mac) in open.neighbours.read_arp_senders() {
             if interfaces.vip_with(address).is_none() {
                 guard.handle(GuardEvent::Heard(at, address, mac), now());
             }
@@ -155,7 +167,7 @@ pub(crate) fn read_networks(interfaces: &Interfaces, routing: &Routing, guard: &
                 interface: at,
                 vips: interfaces.vips_on(at).collect(),
                 gateways: routing
-                    .is_known()
+                    .has_read_tables()
                     .then(|| routing.gateways(index).collect()),
                 neighbours: routing.neighbours(index).collect(),
             });
@@ -191,7 +203,7 @@ pub(crate) fn read_replies(interfaces: &Interfaces) -> (Vec<GuardEvent>, bool) {
         more |= has_more;
         for (shown, mac) in packets
             .into_iter()
-            .filter(|(_, mac)| !interfaces.is_own(*mac))
+            .filter(|(_, mac)| !interfaces.is_own_mac(*mac))
         {
             match shown {
                 AddressUse::Claimed(address) => match vip_with(address) {
@@ -213,7 +225,7 @@ pub(crate) fn read_replies(interfaces: &Interfaces) -> (Vec<GuardEvent>, bool) {
 }
 
 /// Waits until a packet has arrived on one of the interfaces.
-pub(crate) async fn any_readable(interfaces: &Interfaces) {
+pub(crate) async fn await_arp_or_nd_packet(interfaces: &Interfaces) {
     poll_fn(|context| {
         let mut ready = false;
         for interface in interfaces

@@ -35,9 +35,9 @@ use crate::guard::network::direct_requests::DirectRequests;
 use crate::guard::network::{self, Peers};
 use crate::guard::protocol::Order;
 use crate::guard::reporter::Reporter;
-use crate::launcher::channel::{Channel, Received, async_socket};
+use crate::launcher::channel::{Channel, Received, register_with_tokio};
 use crate::netlink::drops;
-use crate::netlink::requests::task_result;
+use crate::netlink::requests::await_optional_task;
 use chinthe_core::Time;
 use chinthe_core::guard::{
     AddressRange, Guard, GuardAction, GuardEvent, InterfaceIndex, Report, VipIndex,
@@ -77,38 +77,41 @@ impl GuardProcess {
         let mut rules_changed = true;
         // A timer of tokio wakes the thread once for each level of its wheel.
         let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
-        let timer = async_socket(timerfd_create(TimerfdClockId::Monotonic, flags)?)?;
+        let timer = register_with_tokio(timerfd_create(TimerfdClockId::Monotonic, flags)?)?;
         loop {
             self.read_orders().await?;
             if self.has_ended {
                 return Ok(());
             }
-            let more = network_readable && self.read_replies();
+            let more = network_readable && self.read_network_packets();
             self.guard.handle(GuardEvent::Deadline, now());
             self.carry_out_actions().await;
             if self.interfaces.recheck_at.is_some_and(|at| now() >= at) {
-                self.follow_interfaces(None).await;
+                self.handle_interface_changes(None).await;
             }
             self.routing.start_if_due(&self.interfaces);
-            self.connections.start_if_ordered(self.guard.vips());
+            self.connections.start_queued_resets(self.guard.vips());
             self.waiting_clients
-                .maintain(self.guard.vips(), &self.reporter);
+                .list_or_report_connections(self.guard.vips(), &self.reporter);
             self.foreign
                 .remove_if_due(self.guard.vips(), &self.interfaces, &self.peers.socket)
                 .await;
             if self
                 .tunnel
-                .maintain(&self.interfaces, &mut self.firewall.tables)
+                .repair_and_update_peers(&self.interfaces, &mut self.firewall.tables)
                 .await
             {
-                self.follow_interfaces(None).await;
+                self.handle_interface_changes(None).await;
             }
             if self.spreading.is_outdated {
-                self.spreading
-                    .install(&self.guard, &self.interfaces, &mut self.firewall.tables);
+                self.spreading.install_rules_if_changed(
+                    &self.guard,
+                    &self.interfaces,
+                    &mut self.firewall.tables,
+                );
             }
             self.firewall
-                .maintain(rules_changed, &mut self.guard, &self.interfaces)
+                .repair_tables_and_read_results(rules_changed, &mut self.guard, &self.interfaces)
                 .await;
             self.carry_out_actions().await;
             let due = [
@@ -131,13 +134,13 @@ impl GuardProcess {
                 biased;
                 ready = self.orders.readable() => { ready?.clear_ready(); }
                 () = self.leases.await_renewal(&mut self.guard) => {}
-                () = network::any_readable(&self.interfaces) => network_readable = true,
+                () = network::await_arp_or_nd_packet(&self.interfaces) => network_readable = true,
                 changes = changes.next() => match changes {
-                    Some(changes) => self.follow_interfaces(Some(&changes)).await,
+                    Some(changes) => self.handle_interface_changes(Some(&changes)).await,
                     None => return Err(io::Error::other("the kernel's stream of changes has ended")),
                 },
-                () = self.firewall.rules_change() => rules_changed = true,
-                results = task_result(&mut self.spreading.round) => {
+                () = self.firewall.await_nftables_event() => rules_changed = true,
+                results = await_optional_task(&mut self.spreading.attempt) => {
                     for event in results {
                         self.guard.handle(event, now());
                     }
@@ -158,7 +161,7 @@ impl GuardProcess {
                 return Ok(());
             }
             let event = match self.orders.get_mut().receive()? {
-                Received::Messages(orders, _) => self.sort_orders(orders),
+                Received::Messages(orders, _) => self.apply_settings_and_keep_vip_orders(orders),
                 Received::Nothing => return Ok(()),
                 Received::Closed => GuardEvent::DaemonEnded,
             };
@@ -168,11 +171,13 @@ impl GuardProcess {
 
     /// Applies the orders that only change settings of this process. Returns the orders for single
     /// VIPs as an event for the guard's state machine.
-    fn sort_orders(&mut self, orders: Vec<Order>) -> GuardEvent {
+    fn apply_settings_and_keep_vip_orders(&mut self, orders: Vec<Order>) -> GuardEvent {
         let mut for_vips = Vec::new();
         for order in orders {
             match order {
-                Order::Start(_) => self.reporter.trouble("the guard was started twice".into()),
+                Order::Start(_) => self
+                    .reporter
+                    .report_trouble("the guard was started twice".into()),
                 Order::SetPeers(address, peers) => {
                     self.interfaces.node = address;
                     self.tunnel.set_peers(
@@ -180,9 +185,9 @@ impl GuardProcess {
                         peers.iter().map(SocketAddr::ip),
                         &mut self.firewall.tables,
                     );
-                    if let Err(error) = self.peers.set(address, peers) {
+                    if let Err(error) = self.peers.set_address_and_recipients(address, peers) {
                         self.reporter
-                            .trouble(format!("can't open a socket: {error}"));
+                            .report_trouble(format!("can't open a socket: {error}"));
                     }
                 }
                 Order::SetSealer(sealer) => self.peers.sealer = sealer,
@@ -192,11 +197,16 @@ impl GuardProcess {
                 }
                 Order::SetServedPorts(ports) => {
                     self.firewall.served_ports = ports;
-                    self.firewall
-                        .renew(&[], self.guard.vips(), &self.interfaces);
+                    self.firewall.renew_fence_and_ring_rules(
+                        &[],
+                        self.guard.vips(),
+                        &self.interfaces,
+                    );
                 }
                 Order::SetForwarding(has_forwarder) => {
-                    self.firewall.tables.set_forwarding(has_forwarder);
+                    self.firewall
+                        .tables
+                        .remove_forwarding_table_if_unused(has_forwarder);
                 }
                 Order::SetShares(id, shares) => self.spreading.set_shares(id, shares),
                 Order::TryNeighbour(id, address) => {
@@ -206,19 +216,24 @@ impl GuardProcess {
                     }
                 }
                 Order::SetDaemonUser(user) => self.connections.daemon_user = Some(user),
-                Order::ResetClients(list) => self.waiting_clients.reset(&list, self.guard.vips()),
-                Order::RequestHeartbeat => self.reporter.add(&Report::Waiting),
+                Order::ResetClients(list) => self
+                    .waiting_clients
+                    .send_syn_acks_to_clients(&list, self.guard.vips()),
+                Order::RequestHeartbeat => self.reporter.queue_report(&Report::Waiting),
                 // Report an empty list if reading fails: a kernel without a firewall has no such
                 // chains.
                 Order::ListDroppingChains => {
-                    self.reporter.add(&Report::DroppingChains(
-                        drops::dropping().unwrap_or_default(),
+                    self.reporter.queue_report(&Report::DroppingChains(
+                        drops::dropping_chain_names().unwrap_or_default(),
                     ));
                 }
                 Order::WatchClients(is_on) => {
-                    let served =
-                        clients::watch(is_on, self.guard.vips(), &mut self.firewall.tables);
-                    self.reporter.add(&Report::ServedPorts(served));
+                    let served = clients::watch_client_handshakes(
+                        is_on,
+                        self.guard.vips(),
+                        &mut self.firewall.tables,
+                    );
+                    self.reporter.queue_report(&Report::ServedPorts(served));
                 }
                 Order::Vip(id, order) => for_vips.push((id, order)),
             }
@@ -232,7 +247,7 @@ impl GuardProcess {
         {
             self.carry_out(action).await;
         }
-        self.reporter.send();
+        self.reporter.flush_reports();
     }
 
     async fn carry_out(&mut self, action: GuardAction) {
@@ -245,17 +260,17 @@ impl GuardProcess {
             ..
         } = self;
         match action {
-            GuardAction::Report(report) => reporter.add(&report),
-            GuardAction::SendReports => reporter.send(),
+            GuardAction::Report(report) => reporter.queue_report(&report),
+            GuardAction::SendReports => reporter.flush_reports(),
             GuardAction::ReportInterfaces => {
                 // Report a change in any case, because changes while no guard was running went
                 // unnoticed.
-                reporter.add(&Report::NetworkChanged);
-                interfaces.report_links();
+                reporter.queue_report(&Report::NetworkChanged);
+                interfaces.report_link_states();
                 interfaces.report_unknown_subnets();
             }
             GuardAction::ReadInterfaces => {
-                self.follow_interfaces(None).await;
+                self.handle_interface_changes(None).await;
                 let unusable = VipIndex::all(&self.interfaces.vips)
                     .filter(|vip| !self.interfaces.is_usable_for(*vip));
                 self.guard
@@ -267,72 +282,102 @@ impl GuardProcess {
                     .remove_stale_addresses(&vips, guard, interfaces)
                     .await
                 {
-                    reporter.refuse(&refusal);
+                    reporter.report_start_failure(&refusal);
                     self.has_ended = true;
                 }
             }
-            GuardAction::AddAddresses(vips) => leases.add(&vips, guard, interfaces).await,
-            GuardAction::RemoveAddresses(vips) => leases.remove(&vips, guard, interfaces).await,
+            GuardAction::AddAddresses(vips) => leases.add_addresses(&vips, guard, interfaces).await,
+            GuardAction::RemoveAddresses(vips) => {
+                leases.remove_addresses(&vips, guard, interfaces).await
+            }
             GuardAction::RemoveFromLoopback(vips) => {
                 leases.remove_from_loopback(&vips, guard, interfaces).await;
             }
             GuardAction::Renew(vips) => {
-                firewall.renew(&vips, guard.vips(), interfaces);
-                leases.renew(&vips, guard, interfaces);
+                firewall.renew_fence_and_ring_rules(&vips, guard.vips(), interfaces);
+                leases.start_renewal(&vips, guard, interfaces);
             }
-            GuardAction::AwaitRenewal => reporter.wait_for(leases.await_renewal(guard)).await,
+            GuardAction::AwaitRenewal => {
+                reporter
+                    .await_with_heartbeats(leases.await_renewal(guard))
+                    .await
+            }
             GuardAction::UpdateRingRules => firewall.update_ring_rules(guard, interfaces).await,
-            GuardAction::CountConnections(vip, reset) => self.connections.order(vip, reset),
-            GuardAction::ResetConnections(vips) => connections::reset_all(&vips, guard.vips()),
+            GuardAction::CountConnections(vip, reset) => {
+                self.connections.queue_count_and_reset(vip, reset)
+            }
+            GuardAction::ResetConnections(vips) => {
+                connections::reset_all_connections(&vips, guard.vips())
+            }
 
             GuardAction::InstallFence => firewall.install_fence(guard.vips(), interfaces).await,
             GuardAction::OpenFence(vips) => {
                 firewall
-                    .open_fence(Table::open, &vips, guard.vips(), interfaces)
+                    .open_fence(
+                        Table::build_opening_for_vips,
+                        &vips,
+                        guard.vips(),
+                        interfaces,
+                    )
                     .await;
             }
             GuardAction::ExtendFence(vips) => {
                 firewall
-                    .open_fence(Table::extend, &vips, guard.vips(), interfaces)
+                    .open_fence(
+                        Table::build_open_time_extension,
+                        &vips,
+                        guard.vips(),
+                        interfaces,
+                    )
                     .await;
             }
             GuardAction::CloseFence(vips) => firewall.close_fence(&vips).await,
-            GuardAction::RemoveFence(vips) => firewall.fence.remove_around(&vips),
+            GuardAction::RemoveFence(vips) => firewall.fence.stop_fencing_vips(&vips),
             GuardAction::UninstallFence => firewall.uninstall_fence().await,
 
             GuardAction::Announce(vips) => self.announce(&vips),
-            GuardAction::ReadAnswers => _ = self.read_replies(),
+            GuardAction::ReadAnswers => _ = self.read_network_packets(),
             GuardAction::Ping(vip, AddressRange(range)) => {
                 network::ping(
                     &guard.vips()[vip].config.addresses[range],
-                    interfaces.of(vip),
+                    interfaces.interface_of_vip(vip),
                 );
             }
             GuardAction::Probe(vip, AddressRange(range), target) => {
-                network::probe(
+                network::send_conflict_probes(
                     &guard.vips()[vip].config.addresses[range],
                     target,
-                    interfaces.of(vip),
+                    interfaces.interface_of_vip(vip),
                 );
             }
-            GuardAction::ReadNetworks => network::read_networks(interfaces, &self.routing, guard),
+            GuardAction::ReadNetworks => {
+                network::pass_neighbours_to_guard(interfaces, &self.routing, guard)
+            }
             GuardAction::ReadRoutes => self.routing.mark_outdated(),
-            GuardAction::Ask(at, machines) => network::ask(machines, &interfaces.all[at]),
+            GuardAction::Ask(at, machines) => {
+                network::send_neighbour_requests(machines, &interfaces.all[at])
+            }
             GuardAction::CheckSpreading(peers) => {
-                self.spreading
-                    .check(&peers, guard, interfaces, &mut firewall.tables);
+                self.spreading.start_spread_check_attempt(
+                    &peers,
+                    guard,
+                    interfaces,
+                    &mut firewall.tables,
+                );
             }
             GuardAction::Resign(resignations) => {
-                let failures = self.peers.resign(resignations);
+                let failures = self.peers.send_resignations(resignations);
                 if failures > 0 {
-                    reporter.add(&Report::SendsFailed(failures));
+                    reporter.queue_report(&Report::SendsFailed(failures));
                 }
             }
             GuardAction::Pause(time) => tokio::time::sleep(time).await,
             GuardAction::Exit => {
                 self.tunnel.remove(&interfaces.kernel).await;
-                firewall.tables.remove().await;
-                self.routing.finish(interfaces.kernel.clone()).await;
+                firewall.tables.remove_all_except_ring().await;
+                self.routing
+                    .remove_source_routing_at_exit(interfaces.kernel.clone())
+                    .await;
                 self.has_ended = true;
             }
         }
@@ -351,10 +396,14 @@ impl GuardProcess {
         } = self;
         let mut announced = vec![Vec::new(); interfaces.all.len()];
         for &(vip, first) in vips {
-            let report =
-                network::announce(leases.addresses(vip), first, interfaces.of(vip), reporter);
-            reporter.add(&Report::Vip(guard.vips()[vip].config.id, report));
-            announced[interfaces.vips[vip].interface].extend(leases.addresses(vip));
+            let report = network::announce(
+                leases.leased_addresses(vip),
+                first,
+                interfaces.interface_of_vip(vip),
+                reporter,
+            );
+            reporter.queue_report(&Report::Vip(guard.vips()[vip].config.id, report));
+            announced[interfaces.vips[vip].interface].extend(leases.leased_addresses(vip));
             if first {
                 routing.mark_outdated();
             }
@@ -362,14 +411,19 @@ impl GuardProcess {
         for (at, addresses) in
             InterfaceIndex::enumerate(&announced).filter(|(_, addresses)| !addresses.is_empty())
         {
-            self.direct_requests
-                .send(addresses, at, interfaces, routing, guard.reachability());
+            self.direct_requests.send_after_announcement(
+                addresses,
+                at,
+                interfaces,
+                routing,
+                guard.reachability(),
+            );
         }
     }
 
     /// Reads the ARP, ND and ICMP packets of other machines, and passes them to the guard. Returns
     /// true if more may be queued.
-    fn read_replies(&mut self) -> bool {
+    fn read_network_packets(&mut self) -> bool {
         let (events, more) = network::read_replies(&self.interfaces);
         for event in events {
             self.guard.handle(event, now());
@@ -380,7 +434,7 @@ impl GuardProcess {
     /// Reads the state of the interfaces that `changes` concern, or with `None` of all VIPs'
     /// interfaces. Updates the VIPs' addresses and the fence accordingly, and reports the state to
     /// the daemon.
-    async fn follow_interfaces(&mut self, changes: Option<&[InterfaceEvent]>) {
+    async fn handle_interface_changes(&mut self, changes: Option<&[InterfaceEvent]>) {
         let affected = match changes {
             Some(changes) => self.interfaces.record_changes(changes),
             None => InterfaceIndex::all(&self.interfaces.all).collect(),
@@ -394,11 +448,11 @@ impl GuardProcess {
         let mut is_replaced = changes.contains(&InterfaceEvent::Unknown);
         let mut newly_usable = Vec::new();
         for at in affected {
-            let Some(update) = self.interfaces.update(at).await else {
+            let Some(update) = self.interfaces.reread_interface(at).await else {
                 continue;
             };
             self.leases
-                .follow_interface(at, &update, &mut self.guard, &self.interfaces)
+                .handle_interface_update(at, &update, &mut self.guard, &self.interfaces)
                 .await;
             is_replaced |= update.is_replaced;
             if update.is_replaced || update.comes_up {
@@ -411,7 +465,7 @@ impl GuardProcess {
                 .await;
         }
         for at in newly_usable {
-            self.interfaces.forget_unresolved(at).await;
+            self.interfaces.remove_unresolved_neighbours(at).await;
         }
         // Report the changed network before the links, so that the daemon opens its sockets on the
         // interface before it takes a VIP there.
@@ -421,9 +475,9 @@ impl GuardProcess {
                 .any(|change| matches!(change, InterfaceEvent::Address { .. }))
         {
             self.foreign.check_at = Some(now());
-            self.reporter.add(&Report::NetworkChanged);
+            self.reporter.queue_report(&Report::NetworkChanged);
         }
-        self.interfaces.report_links();
+        self.interfaces.report_link_states();
     }
 }
 

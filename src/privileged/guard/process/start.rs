@@ -15,7 +15,7 @@ use crate::guard::firewall::tables::Tables;
 use crate::guard::firewall::{own_packets, shared_ports};
 use crate::guard::kernel::Kernel;
 use crate::guard::protocol::{GuardConfig, Order};
-use crate::launcher::channel::{Channel, Received, async_socket};
+use crate::launcher::channel::{Channel, Received, register_with_tokio};
 use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
 use chinthe_core::guard::{Guard, Part, Report};
 
@@ -29,37 +29,42 @@ pub(crate) fn main(socket: OwnedFd, scope: Scope, unconfined: Option<String>) ->
 
 async fn run(socket: OwnedFd, scope: Scope, unconfined: Option<String>) -> io::Result<()> {
     let reporter = Reporter(Rc::new(Channel::new(socket.try_clone()?)));
-    let mut orders = async_socket(Channel::new(socket))?;
+    let mut orders = register_with_tokio(Channel::new(socket))?;
     let Some((config, spare_owner)) = receive_config(&mut orders).await? else {
         return Ok(());
     };
-    if let Err(error) = config.check(&scope) {
+    if let Err(error) = config.check_against_scope(&scope) {
         let error = format!("the guard refuses its order: {error}");
-        reporter.add(&Report::Refused {
+        reporter.queue_report(&Report::Refused {
             error,
             hint: OUT_OF_SCOPE.into(),
         });
-        reporter.send();
+        reporter.flush_reports();
         return Ok(());
     }
     drop(scope);
     if let Some(error) = unconfined {
-        reporter.add(&Report::Unconfined(error));
+        reporter.queue_report(&Report::Unconfined(error));
     }
     let (kernel, changes) = Kernel::open()?;
     let mut tables = Tables::open(config.instance, spare_owner);
     let ports = &config.shared_ports;
-    tables.set(
+    tables.install_or_remove(
         Part::SharedPorts,
-        (!ports.is_empty()).then(|| shared_ports::table(&tables.name(Part::SharedPorts), ports)),
+        (!ports.is_empty()).then(|| {
+            shared_ports::build_shared_ports_table(&tables.table_name(Part::SharedPorts), ports)
+        }),
     );
-    tables.set(
+    tables.install_or_remove(
         Part::OwnPackets,
-        Some(own_packets::table(&tables.name(Part::OwnPackets))),
+        Some(own_packets::build_snat_exemption_table(
+            &tables.table_name(Part::OwnPackets),
+        )),
     );
     let tunnel = Tunnel::open(&config, &kernel, &mut tables, reporter.clone()).await;
     let interfaces = Interfaces::open(&config, kernel, reporter.clone()).await;
-    let Ok(interfaces) = interfaces.inspect_err(|error| reporter.refuse(error)) else {
+    let Ok(interfaces) = interfaces.inspect_err(|error| reporter.report_start_failure(error))
+    else {
         return Ok(());
     };
     let inherits_holds = config.vips.iter().any(|vip| vip.inherited.hold.is_some());
@@ -84,7 +89,10 @@ async fn run(socket: OwnedFd, scope: Scope, unconfined: Option<String>) -> io::R
     let keeper = &process.firewall.tables.keeper;
     process.firewall.ring_rules.start_dry_run(keeper);
     if !inherits_holds && !process.has_ended {
-        let _ = process.reporter.wait_for(keeper.flush().wait()).await;
+        let _ = process
+            .reporter
+            .await_with_heartbeats(keeper.request_barrier().wait())
+            .await;
     }
     process.run(changes).await
 }

@@ -62,8 +62,8 @@ impl Cluster {
         let node = &mut self.nodes[index];
         let document = serde_json::from_value(event(name, time(second) + node.ahead));
         let record = Record::read(document.expect("an object")).expect("an event");
-        node.replica.add_own(record);
-        let push = node.replica.next_push();
+        node.replica.add_own_event(record);
+        let push = node.replica.take_next_push_message();
         for to in (0..self.nodes.len()).filter(|to| *to != index) {
             self.deliver(index, to, &push);
         }
@@ -77,7 +77,10 @@ impl Cluster {
         let ahead = self.nodes[from].ahead - self.nodes[to].ahead;
         let node = &mut self.nodes[to];
         let now = time(NOW) + node.ahead;
-        if let Some(answer) = node.replica.receive(address(from), message, ahead, now) {
+        if let Some(answer) = node
+            .replica
+            .handle_message(address(from), message, ahead, now)
+        {
             self.deliver(to, from, &answer);
         }
     }
@@ -103,7 +106,7 @@ impl Cluster {
                 peers.retain(|peer| peer.address != address(from));
                 let request = self.nodes[from]
                     .replica
-                    .next_request(&peers, from * 7 + exchange);
+                    .next_catch_up_request(&peers, from * 7 + exchange);
                 if let Some((peer, request)) = request {
                     let to = (0..256).find(|to| address(*to) == peer).expect("a node");
                     self.deliver(from, to, &request);
@@ -188,7 +191,7 @@ fn the_events_of_a_peer_are_filtered() {
     ] });
     let mut replica = replica(0, 0);
     let message = push.to_string();
-    replica.receive(
+    replica.handle_message(
         address(1),
         message.as_bytes(),
         SignedDuration::ZERO,
@@ -210,9 +213,9 @@ fn the_events_of_a_peer_are_filtered() {
 #[test]
 fn the_events_of_an_old_daemon_of_version_0_6_0_become_those_of_the_new_one() {
     let mut new = replica(0, 1);
-    new.inherit(&event("node.started", time(1)).to_string());
+    new.add_inherited_events(&event("node.started", time(1)).to_string());
     let mut newer = replica(0, 2);
-    newer.inherit(&new.log.save());
+    newer.add_inherited_events(&new.log.save());
     let record = &stored(&newer)[0];
     assert_eq!((record.node(), record.position()), ("ha0", Some((1, 1))));
 }

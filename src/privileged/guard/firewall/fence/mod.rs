@@ -24,7 +24,7 @@ use rustix::net::netlink::NETFILTER;
 use crate::netlink::comparison::Digests;
 use crate::netlink::nf_tables::{Batch, TableName};
 use chinthe_core::Time;
-use chinthe_core::guard::{VipIndex, count_recent};
+use chinthe_core::guard::{VipIndex, record_and_count_recent};
 use chinthe_core::timing::Timing;
 
 use crate::guard::kernel::{InterfaceEvent, Link};
@@ -81,7 +81,7 @@ impl Fence {
     pub(crate) fn open(timing: Timing, name: TableName, renewer: Renewer, now: Time) -> Self {
         let requests = Requests::start("fence", Some(NETFILTER));
         let unreachable = requests
-            .error()
+            .start_error()
             .map(|error| format!("no connection to nf_tables: {error}"));
         Self {
             table: Table { name, timing },
@@ -105,7 +105,7 @@ impl Fence {
     }
 
     /// Why the fence's nftables table is not installed; `None` if it is.
-    pub(crate) fn missing(&self) -> Option<&str> {
+    pub(crate) fn missing_reason(&self) -> Option<&str> {
         self.missing.as_deref()
     }
 
@@ -136,15 +136,15 @@ impl Fence {
     /// Writes the fence's whole nftables table for these VIPs and interfaces, and waits for the
     /// kernel. If the kernel refuses it, another attempt is scheduled.
     pub(crate) async fn install(&mut self, vips: &[FencedVip], links: &[Link], now: Time) {
-        let table = self.prepare_table(vips, links);
-        match self.change(|_| table).await {
+        let table = self.prepare_installation(vips, links);
+        match self.apply_change(|_| table).await {
             Ok(()) => {
                 self.record_digest();
                 self.missing = None;
                 self.install_at = None;
             }
             Err(error) => {
-                self.missing = Some(explain(&error));
+                self.missing = Some(describe_install_error(&error));
                 self.install_at = Some(now + RETRY_INTERVAL);
             }
         }
@@ -153,8 +153,8 @@ impl Fence {
     /// Writes the fence's nftables table again after another program has removed it. It doesn't
     /// wait for the kernel, which is still busy with that program's changes: this node could lose
     /// its VIPs meanwhile. If the kernel refuses, [`install_at`](Self::install_at) is due.
-    pub(crate) fn restore(&mut self, vips: &[FencedVip], links: &[Link]) {
-        let table = self.prepare_table(vips, links);
+    pub(crate) fn reinstall_without_waiting(&mut self, vips: &[FencedVip], links: &[Link]) {
+        let table = self.prepare_installation(vips, links);
         self.restoration = Some(self.requests.send(table.encode()));
         self.record_digest();
     }
@@ -162,8 +162,8 @@ impl Fence {
     fn record_digest(&self) {
         let digests = self.digests.clone();
         let name = self.table.name.clone();
-        self.requests.run(move |kernel| {
-            digests.record(kernel, table::FAMILY, &name);
+        self.requests.run_on_thread(move |kernel| {
+            digests.record_table_hash(kernel, table::FAMILY, &name);
             Ok(())
         });
     }
@@ -173,7 +173,7 @@ impl Fence {
     pub(crate) fn start_comparison(&mut self) {
         let digests = self.digests.clone();
         let name = self.table.name.clone();
-        self.comparison = Some(self.requests.run(move |kernel| {
+        self.comparison = Some(self.requests.run_on_thread(move |kernel| {
             if digests.has_same_rules(kernel, table::FAMILY, &name) {
                 Ok(Reply::default())
             } else {
@@ -182,7 +182,7 @@ impl Fence {
         }));
     }
 
-    fn prepare_table(&mut self, vips: &[FencedVip], links: &[Link]) -> Batch {
+    fn prepare_installation(&mut self, vips: &[FencedVip], links: &[Link]) -> Batch {
         self.check = None;
         self.comparison = None;
         self.restoration = None;
@@ -191,22 +191,25 @@ impl Fence {
             .map(|link| (link.index, link.name.clone()))
             .collect();
         let names: Vec<String> = self.interfaces.values().cloned().collect();
-        self.table.install(vips, &names)
+        self.table.build_installation(vips, &names)
     }
 
     /// Stops filtering the packets of VIPs that this node does not hold any more. Does not wait for
     /// the kernel.
-    pub(crate) fn remove_around(&mut self, vips: &[VipIndex]) {
+    pub(crate) fn stop_fencing_vips(&mut self, vips: &[VipIndex]) {
         if let Some((checked, _)) = &mut self.check {
             checked.retain(|checked| !vips.contains(checked));
         }
-        self.requests
-            .send(self.table.release(&numbers(vips)).encode());
+        self.requests.send(
+            self.table
+                .build_removal_from_held_set(&vip_numbers_in_table(vips))
+                .encode(),
+        );
     }
 
     /// Renews these VIPs in the fence's nftables set `held` if that is due, and asks the kernel for
     /// which of them the fence lets packets pass. Does not wait for the reply.
-    pub(crate) fn renew_around(&mut self, vips: Vec<VipIndex>, now: Time) {
+    pub(crate) fn renew_and_query_open_vips(&mut self, vips: Vec<VipIndex>, now: Time) {
         if !self.is_installed() || vips.is_empty() || self.check.is_some() {
             return;
         }
@@ -214,31 +217,31 @@ impl Fence {
             self.renewed_at = now;
             let table = self.table.clone();
             let renewer = self.renewer.clone();
-            let held = numbers(&vips);
-            self.requests.run(move |kernel| {
-                if !renewer.renew(kernel, &table.held(), &held) {
-                    request(kernel, &table.renew(&held).encode())?;
+            let held = vip_numbers_in_table(&vips);
+            self.requests.run_on_thread(move |kernel| {
+                if !renewer.renew_set_elements(kernel, &table.held_set(), &held) {
+                    request(kernel, &table.build_held_set_renewal(&held).encode())?;
                 }
                 Ok(())
             });
         }
-        self.check = Some((vips, self.requests.send(self.table.dump_open())));
+        self.check = Some((vips, self.requests.send(self.table.open_vips_request())));
     }
 
     /// Takes the result of the last query of the fence: each checked VIP, with whether the fence
     /// lets its packets pass. Empty until the kernel has replied.
-    pub(crate) fn finished_check(&mut self) -> Vec<(VipIndex, bool)> {
+    pub(crate) fn take_open_states(&mut self) -> Vec<(VipIndex, bool)> {
         let (Some((vips, reply)), None) = (&mut self.check, &self.missing) else {
             return Vec::new();
         };
-        let Some(reply) = reply.take() else {
+        let Some(reply) = reply.take_if_ready() else {
             return Vec::new();
         };
         let vips = std::mem::take(vips);
         self.check = None;
         match reply {
             Ok(open) => {
-                let open: BTreeSet<u32> = table::open_vips(&open).collect();
+                let open: BTreeSet<u32> = table::parse_open_vips(&open).collect();
                 vips.into_iter()
                     .map(|vip| (vip, open.contains(&(vip.0 as u32))))
                     .collect()
@@ -250,40 +253,48 @@ impl Fence {
         }
     }
 
-    pub(crate) fn is_given_up(&self) -> bool {
+    pub(crate) fn is_permanently_off(&self) -> bool {
         self.missing.is_some() && self.install_at.is_none()
     }
 
     /// Removes the fence permanently, and reports `reason` for its absence. If there is no
     /// connection to nftables, that remains the reported reason.
-    pub(crate) async fn give_up(&mut self, reason: String) {
-        if self.requests.error().is_some() {
+    pub(crate) async fn uninstall_permanently(&mut self, reason: String) {
+        if self.requests.start_error().is_some() {
             return;
         }
         // If the removal fails, the fence stops blocking some seconds later, when its `held` set
         // expires.
-        let _ = self.change(Table::remove).await;
+        let _ = self.apply_change(Table::build_removal).await;
         self.missing = Some(reason);
         self.install_at = None;
     }
 
     /// The netlink port id of the fence's socket. nftables events carry it, so the guard can ignore
     /// its own changes.
-    pub(crate) fn port(&self) -> u32 {
-        self.requests.port()
+    pub(crate) fn netlink_port_id(&self) -> u32 {
+        self.requests.netlink_port_id()
     }
 
     /// Whether another program has removed or changed the fence, so that the guard should install
     /// it again now. If that happens too often, this returns false and schedules a later
     /// installation. `is_reported` says that an nftables event has shown such a change.
-    pub(crate) fn was_removed(&mut self, is_reported: bool, now: Time) -> bool {
-        if let Some(reply) = self.restoration.as_mut().and_then(PendingReply::take) {
+    pub(crate) fn should_reinstall_after_removal(&mut self, is_reported: bool, now: Time) -> bool {
+        if let Some(reply) = self
+            .restoration
+            .as_mut()
+            .and_then(PendingReply::take_if_ready)
+        {
             self.restoration = None;
             if reply.is_err() {
                 self.install_at = Some(now);
             }
         }
-        if let Some(result) = self.comparison.as_mut().and_then(PendingReply::take) {
+        if let Some(result) = self
+            .comparison
+            .as_mut()
+            .and_then(PendingReply::take_if_ready)
+        {
             self.comparison = None;
             self.is_gone |= result.is_err();
         }
@@ -291,12 +302,12 @@ impl Fence {
         if !(is_gone || is_reported) || !self.is_installed() {
             return false;
         }
-        if count_recent(&mut self.removals, REMOVAL_PERIOD, now) < MAX_REMOVALS {
+        if record_and_count_recent(&mut self.removals, REMOVAL_PERIOD, now) < MAX_REMOVALS {
             return true;
         }
         // Remove what is left of the table. The other program may have loaded a saved copy of
         // the fence, which would block the VIPs that were held when it was saved.
-        self.requests.send(self.table.remove().encode());
+        self.requests.send(self.table.build_removal().encode());
         let reason = "another program removes the table again and again".into();
         self.missing = Some(reason);
         self.install_at = Some(now + RETRY_INTERVAL);
@@ -305,22 +316,25 @@ impl Fence {
 
     /// Applies the batch that `change` builds to the fence's nftables table, and waits for the
     /// kernel. Fails if another program has removed the table.
-    pub(crate) async fn change(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
+    pub(crate) async fn apply_change(
+        &self,
+        change: impl FnOnce(&Table) -> Batch,
+    ) -> io::Result<()> {
         self.requests
             .send(change(&self.table).encode())
             .wait()
             .await?
-            .accepted()
+            .into_result()
             .map(drop)
     }
 }
 
 /// Converts indexes of VIPs into the numbers that identify them in the fence's table.
-pub(crate) fn numbers(vips: &[VipIndex]) -> Vec<u32> {
+pub(crate) fn vip_numbers_in_table(vips: &[VipIndex]) -> Vec<u32> {
     vips.iter().map(|vip| vip.0 as u32).collect()
 }
 
-fn explain(error: &io::Error) -> String {
+fn describe_install_error(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(libc::EOPNOTSUPP | libc::ENOENT | libc::EPROTONOSUPPORT | libc::EAFNOSUPPORT) => {
             format!(

@@ -29,8 +29,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    self, Batch, EGRESS, Family, INGRESS, Key, TYPE_MARK, TableName, VERDICTS, devices, element,
-    jump_for, timed,
+    self, Batch, EGRESS, Family, INGRESS, Key, TYPE_MARK, TableName, VERDICTS, element,
+    expiring_element, hook_device_list, jump_map_element,
 };
 use crate::netlink::renewal::{RenewableSet, add_renewable_set};
 use crate::netlink::rule::{Header, Meta, Rule};
@@ -97,16 +97,20 @@ pub(crate) struct Table {
 impl Table {
     /// Builds the batch that replaces the fence's whole nftables table, with hooks on `interfaces`.
     /// A VIP's number in the table is its index in `vips`.
-    pub(super) fn install(&self, vips: &[FencedVip], interfaces: &[String]) -> Batch {
+    pub(super) fn build_installation(&self, vips: &[FencedVip], interfaces: &[String]) -> Batch {
         let mut batch = Batch::replacement(
             FAMILY,
             &self.name,
             "the fence: blocks a held VIP if chinthe hangs, to prevent split brain",
         );
         for version in Version::ALL {
-            batch.add_set(&version.named("vips"), version.address, Some(VERDICTS));
+            batch.add_set(
+                &version.name_with_version_suffix("vips"),
+                version.address,
+                Some(VERDICTS),
+            );
         }
-        add_renewable_set(&mut batch, "held", self.held().lifetime);
+        add_renewable_set(&mut batch, "held", self.held_set().lifetime);
         batch.add_dynamic_set("open", (TYPE_MARK, 4), None);
         batch.add_chain(
             "beacons",
@@ -121,55 +125,67 @@ impl Table {
             for open in [number, number | EXTENSION] {
                 batch.add_rule(
                     "beacons",
-                    &renew_open(number, open, vip, self.timing.fence()),
+                    &rule_renewing_open_on_beacon(number, open, vip, self.timing.fence_open_time()),
                 );
             }
-            add_chains(&mut batch, number, vip);
+            add_vip_chains(&mut batch, number, vip);
             if let Some(open_for) = vip.open_for {
-                self.add_open(&mut batch, &[(number, open_for)]);
+                self.add_held_and_open_elements(&mut batch, &[(number, open_for)]);
             }
         }
-        batch.add_elements("vips4", jumps(vips, IpAddr::is_ipv4, "vip"));
-        batch.add_elements("vips6", jumps(vips, IpAddr::is_ipv6, "vip"));
-        batch.add_rule("outgoing", &beacon().jump("beacons"));
+        batch.add_elements(
+            "vips4",
+            jump_elements_by_address(vips, IpAddr::is_ipv4, "vip"),
+        );
+        batch.add_elements(
+            "vips6",
+            jump_elements_by_address(vips, IpAddr::is_ipv6, "vip"),
+        );
+        batch.add_rule("outgoing", &match_last_beacon_datagram().jump("beacons"));
         for version in Version::ALL {
-            let source = version.source(version.netdev_packet());
-            batch.add_rule("outgoing", &source.verdict_of(&version.named("vips")));
+            let source = version.load_source(version.match_netdev_packet());
+            batch.add_rule(
+                "outgoing",
+                &source.apply_verdict_map(&version.name_with_version_suffix("vips")),
+            );
         }
         // Find the claimed address: the sender's address of an ARP packet at offset 14 (RFC 826),
         // and the target of a neighbour advertisement at offset 8 (RFC 4861 section 4.4).
         let claims = [
             (
-                arp().load(Header::Network, 14, 4, 0),
+                match_arp().load(Header::Network, 14, 4, 0),
                 4,
-                jumps(vips, IpAddr::is_ipv4, "claim"),
+                jump_elements_by_address(vips, IpAddr::is_ipv4, "claim"),
             ),
             (
-                advertisement().load(Header::Transport, 8, 16, 0),
+                match_neighbour_advertisement().load(Header::Transport, 8, 16, 0),
                 16,
-                jumps(vips, IpAddr::is_ipv6, "claim"),
+                jump_elements_by_address(vips, IpAddr::is_ipv6, "claim"),
             ),
         ];
         for (address, length, jumps) in claims.into_iter().filter(|(_, _, jumps)| !jumps.is_empty())
         {
             let map = batch.add_anonymous_map(Key::Bytes(length), VERDICTS, &jumps);
-            batch.add_rule("outgoing", &address.verdict_in(map));
+            batch.add_rule("outgoing", &address.apply_anonymous_verdict_map(map));
         }
         // Only incoming IP packets are filtered. ARP packets always pass, because the guard has to
         // see which other machines claim a VIP.
         for version in Version::ALL {
-            let target = version.destination(version.netdev_packet());
-            batch.add_rule("incoming", &target.verdict_of(&version.named("vips")));
+            let target = version.load_destination(version.match_netdev_packet());
+            batch.add_rule(
+                "incoming",
+                &target.apply_verdict_map(&version.name_with_version_suffix("vips")),
+            );
         }
         for (number, interfaces) in interfaces.chunks(MAX_INTERFACES).enumerate() {
-            add_hook(
+            add_interface_base_chain(
                 &mut batch,
                 &format!("egress{number}"),
                 EGRESS,
                 interfaces,
                 "outgoing",
             );
-            add_hook(
+            add_interface_base_chain(
                 &mut batch,
                 &format!("ingress{number}"),
                 INGRESS,
@@ -180,7 +196,7 @@ impl Table {
         batch
     }
 
-    pub(super) fn held(&self) -> RenewableSet<'_> {
+    pub(super) fn held_set(&self) -> RenewableSet<'_> {
         RenewableSet {
             family: FAMILY,
             table: &self.name,
@@ -190,27 +206,27 @@ impl Table {
     }
 
     /// Builds the batch that removes the fence's nftables table, whether it exists or not.
-    pub(super) fn remove(&self) -> Batch {
+    pub(super) fn build_removal(&self) -> Batch {
         Batch::removal(FAMILY, &self.name)
     }
 
     /// Builds the batch that adds VIPs to the fence's set `held`, and lets the packets of each one
     /// pass for its given time. VIPs are given by their number in the table.
-    pub(crate) fn open(&self, vips: &[(u32, Duration)]) -> Batch {
+    pub(crate) fn build_opening_for_vips(&self, vips: &[(u32, Duration)]) -> Batch {
         // Remove the VIPs from both sets first, because adding an existing element does not renew
         // its timeout.
         let numbers: Vec<u32> = vips.iter().map(|(vip, _)| *vip).collect();
-        let mut batch = self.release(&numbers);
-        remove_from(&mut batch, "open", &with_extensions(&numbers));
-        self.add_open(&mut batch, vips);
+        let mut batch = self.build_removal_from_held_set(&numbers);
+        remove_vips_from_set(&mut batch, "open", &keys_with_extension_keys(&numbers));
+        self.add_held_and_open_elements(&mut batch, vips);
         batch
     }
 
     /// Builds the batch that lets each VIP's packets pass the fence for at least its given time. It
     /// replaces the VIP's second element in the set `open`, which only the guard writes.
-    pub(crate) fn extend(&self, vips: &[(u32, Duration)]) -> Batch {
+    pub(crate) fn build_open_time_extension(&self, vips: &[(u32, Duration)]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
-        remove_from(
+        remove_vips_from_set(
             &mut batch,
             "open",
             &vips
@@ -221,15 +237,15 @@ impl Table {
         let lasting = vips.iter().filter(|(_, time)| !time.is_zero());
         batch.add_elements(
             "open",
-            lasting.map(|(vip, time)| timed(vip | EXTENSION, *time)),
+            lasting.map(|(vip, time)| expiring_element(vip | EXTENSION, *time)),
         );
         batch
     }
 
-    fn add_open(&self, batch: &mut Batch, vips: &[(u32, Duration)]) {
+    fn add_held_and_open_elements(&self, batch: &mut Batch, vips: &[(u32, Duration)]) {
         let held = vips
             .iter()
-            .map(|(vip, _)| timed(*vip, self.held().lifetime));
+            .map(|(vip, _)| expiring_element(*vip, self.held_set().lifetime));
         batch.add_elements("held", held);
         // Set the element's timeout to at least a beacon's time, and only its expiration to `time`.
         // A beacon changes only the expiration, and nft can't load a saved ruleset in which that
@@ -238,7 +254,7 @@ impl Table {
             .iter()
             .filter(|(_, time)| !time.is_zero())
             .map(|(vip, time)| {
-                timed(*vip, self.timing.fence().max(*time)).duration(
+                expiring_element(*vip, self.timing.fence_open_time().max(*time)).duration(
                     NFTA_SET_ELEM_EXPIRATION,
                     *time.max(&Duration::from_millis(1)),
                 )
@@ -248,18 +264,18 @@ impl Table {
 
     /// Builds the batch that closes the fence for these VIPs: the kernel drops their packets while
     /// they are in the set `held`.
-    pub(crate) fn close(&self, vips: &[u32]) -> Batch {
+    pub(crate) fn build_closing_for_vips(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
-        remove_from(&mut batch, "open", &with_extensions(vips));
+        remove_vips_from_set(&mut batch, "open", &keys_with_extension_keys(vips));
         batch
     }
 
     /// Builds the batch that restarts the timeouts of these VIPs in the fence's set `held`. It
     /// doesn't change whether their packets pass.
-    pub(super) fn renew(&self, vips: &[u32]) -> Batch {
+    pub(super) fn build_held_set_renewal(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
-        remove_from(&mut batch, "held", vips);
-        self.add_open(
+        remove_vips_from_set(&mut batch, "held", vips);
+        self.add_held_and_open_elements(
             &mut batch,
             &vips
                 .iter()
@@ -271,38 +287,38 @@ impl Table {
 
     /// Builds the batch that stops filtering the packets of VIPs that this node does not hold any
     /// more.
-    pub(super) fn release(&self, vips: &[u32]) -> Batch {
+    pub(super) fn build_removal_from_held_set(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         // Leave the VIPs in `open`. Otherwise a packet could find its VIP in `held` before the
         // change, miss it in `open` after the change, and be dropped.
-        remove_from(&mut batch, "held", vips);
+        remove_vips_from_set(&mut batch, "held", vips);
         batch
     }
 
     /// A netlink request for the VIPs whose packets the fence lets pass. [`parse_open_vips`] reads
     /// the reply.
-    pub(super) fn dump_open(&self) -> Vec<u8> {
+    pub(super) fn open_vips_request(&self) -> Vec<u8> {
         nf_tables::dump_elements(FAMILY, &self.name, "open")
     }
 }
 
 /// Adds the chains of a VIP: one for packets from and to it, and one for ARP and ND packets that
 /// claim it.
-fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
+fn add_vip_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
     let packets = format!("vip{number}");
     let claims = format!("claim{number}");
-    let if_held = |rule: Rule| rule.load_key(number).in_set("held");
+    let if_held = |rule: Rule| rule.load_constant_key(number).in_set("held");
     batch.add_chain(&packets, "drop if held, but not open");
     let if_closed = if_held(Rule::new())
         .not_in_set("open")
-        .load_key(number | EXTENSION)
+        .load_constant_key(number | EXTENSION)
         .not_in_set("open");
     if !vip.is_suspended {
         batch.add_rule(
             &packets,
             &if_closed
                 .drop()
-                .because("the mark expressions are constants: the VIP's number"),
+                .with_comment("the mark expressions are constants: the VIP's number"),
         );
     }
     batch.add_chain(&claims, "only with the MAC address of the VIP's interface");
@@ -310,12 +326,13 @@ fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
     if vip.addresses.iter().any(IpAddr::is_ipv4) {
         // A request has to pass: the kernel asks with the VIP as the sender on each interface that a
         // packet from the VIP leaves.
-        let reply = arp().bytes_are(Header::Network, 6, &libc::ARPOP_REPLY.to_be_bytes());
+        let reply = match_arp().bytes_are(Header::Network, 6, &libc::ARPOP_REPLY.to_be_bytes());
         let for_another_mac = reply.bytes_are_not(Header::Network, 8, &vip.mac.0);
         batch.add_rule(&claims, &if_held(for_another_mac).drop());
     }
     if vip.addresses.iter().any(IpAddr::is_ipv6) {
-        let with_mac = advertisement().bytes_are(Header::Transport, 24, &TARGET_LINK_ADDRESS);
+        let with_mac =
+            match_neighbour_advertisement().bytes_are(Header::Transport, 24, &TARGET_LINK_ADDRESS);
         let for_another_mac = with_mac.bytes_are_not(Header::Transport, 26, &vip.mac.0);
         batch.add_rule(&claims, &if_held(for_another_mac).drop());
     }
@@ -323,13 +340,17 @@ fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
 
 /// The elements of a verdict map that jumps from each VIP address of one IP version to that VIP's
 /// chain, which is called `chain` plus the VIP's number.
-fn jumps(vips: &[FencedVip], is_version: fn(&IpAddr) -> bool, chain: &str) -> Vec<Attributes> {
+fn jump_elements_by_address(
+    vips: &[FencedVip],
+    is_version: fn(&IpAddr) -> bool,
+    chain: &str,
+) -> Vec<Attributes> {
     let addresses = vips
         .iter()
         .enumerate()
         .flat_map(|(number, vip)| vip.addresses.iter().map(move |address| (number, address)));
     let jump = |(number, address): (usize, &IpAddr)| {
-        jump_for(&octets(*address), &format!("{chain}{number}"))
+        jump_map_element(&octets(*address), &format!("{chain}{number}"))
     };
     addresses
         .filter(|(_, address)| is_version(address))
@@ -337,7 +358,7 @@ fn jumps(vips: &[FencedVip], is_version: fn(&IpAddr) -> bool, chain: &str) -> Ve
         .collect()
 }
 
-fn with_extensions(vips: &[u32]) -> Vec<u32> {
+fn keys_with_extension_keys(vips: &[u32]) -> Vec<u32> {
     vips.iter()
         .flat_map(|vip| [*vip, vip | EXTENSION])
         .collect()
@@ -345,40 +366,49 @@ fn with_extensions(vips: &[u32]) -> Vec<u32> {
 
 /// Adds the changes to `batch` that remove these VIPs' numbers from an nftables set, whether they
 /// are in it or not.
-fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
+fn remove_vips_from_set(batch: &mut Batch, set: &str, vips: &[u32]) {
     // Add the elements first, because the kernel refuses to remove one that does not exist.
     batch.add_elements(
         set,
-        vips.iter().map(|vip| timed(*vip, Duration::from_secs(1))),
+        vips.iter()
+            .map(|vip| expiring_element(*vip, Duration::from_secs(1))),
     );
     let keys: Vec<Attributes> = vips.iter().map(|vip| element(&vip.to_ne_bytes())).collect();
     batch.remove_elements(set, &keys);
 }
 
 /// Adds a chain that sees all packets of some interfaces, and passes them to the chain `target`.
-fn add_hook(batch: &mut Batch, chain: &str, hook: u32, interfaces: &[String], target: &str) {
+fn add_interface_base_chain(
+    batch: &mut Batch,
+    chain: &str,
+    hook: u32,
+    interfaces: &[String],
+    target: &str,
+) {
     let hook = batch
         .hook(hook, 0)
-        .nested(NFTA_HOOK_DEVS, &devices(interfaces));
+        .nested(NFTA_HOOK_DEVS, &hook_device_list(interfaces));
     batch.add_base_chain(chain, "filter", &hook, "all interfaces");
     batch.add_rule(chain, &Rule::new().jump(target));
 }
 
 /// Parses the kernel's reply to [`Table::open_vips_request`] into the numbers of the VIPs whose
 /// packets the fence lets pass.
-pub(super) fn open_vips(reply: &[Vec<u8>]) -> impl Iterator<Item = u32> {
-    let keys = reply.iter().flat_map(|part| nf_tables::keys(part));
+pub(super) fn parse_open_vips(reply: &[Vec<u8>]) -> impl Iterator<Item = u32> {
+    let keys = reply
+        .iter()
+        .flat_map(|part| nf_tables::parse_element_keys(part));
     keys.filter_map(|key| Some(u32::from_ne_bytes(*key.first_chunk()?) & !EXTENSION))
 }
 
 /// A rule that matches the last datagram of a beacon, which is the holder's multicast
 /// advertisement. Only that datagram is shorter than the full length. A beacon with many VIPs has
 /// many datagrams, and each would otherwise pass the rules of all VIPs.
-fn beacon() -> Rule {
+fn match_last_beacon_datagram() -> Rule {
     let full_length = (MAX_DATAGRAM + UDP_HEADER) as u16;
     let ports = beacon::PORT.to_be_bytes().repeat(2);
     Version::IPV4
-        .netdev_packet()
+        .match_netdev_packet()
         .only_udp()
         .bytes_are(
             Header::Network,
@@ -389,13 +419,13 @@ fn beacon() -> Rule {
         .bytes_are_not(Header::Transport, 4, &full_length.to_be_bytes())
 }
 
-fn arp() -> Rule {
+fn match_arp() -> Rule {
     Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_ARP)
 }
 
-fn advertisement() -> Rule {
+fn match_neighbour_advertisement() -> Rule {
     let icmp = Version::IPV6
-        .netdev_packet()
+        .match_netdev_packet()
         .protocol_is(Version::IPV6.icmp);
     icmp.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT)
 }
@@ -404,16 +434,21 @@ fn advertisement() -> Rule {
 /// advertisement) leaves through its interface. It renews the VIP's `number` in the set `open`, but
 /// only while that set has the key given as `open`. So a beacon never reopens a fence that blocks
 /// the VIP.
-fn renew_open(number: u32, open: u32, vip: &FencedVip, timeout: Duration) -> Rule {
+fn rule_renewing_open_on_beacon(
+    number: u32,
+    open: u32,
+    vip: &FencedVip,
+    timeout: Duration,
+) -> Rule {
     // Test the set `open` first. Half of these rules are for extensions, which most VIPs don't
     // have, so they end at their first test.
     let mut rule = Rule::new();
     if !vip.is_suspended {
-        rule = rule.load_key(open).in_set("open");
+        rule = rule.load_constant_key(open).in_set("open");
     }
     rule.meta_is(Meta::OutputInterface, &vip.interface)
-        .load_key(number)
+        .load_constant_key(number)
         .in_set("held")
-        .load_key(number)
-        .renew_in("open", timeout)
+        .load_constant_key(number)
+        .add_or_renew_in_set("open", timeout)
 }

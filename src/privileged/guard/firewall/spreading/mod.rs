@@ -11,7 +11,7 @@ use self::table::{Link, SpreadVip};
 use super::tables::Tables;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::protocol::GuardConfig;
-use crate::netlink::nf_tables::keys;
+use crate::netlink::nf_tables::parse_element_keys;
 use crate::netlink::{Reply, octets, request};
 use chinthe_config::ServedPorts;
 use chinthe_core::guard::{Guard, GuardEvent, Part, Reached, Shares, VipIndex};
@@ -42,13 +42,13 @@ pub(crate) struct Spreading {
     pub(crate) is_outdated: bool,
     /// The task that reads which test datagrams have come back, for the latest attempt of the
     /// spread check.
-    pub(crate) round: Option<JoinHandle<Vec<GuardEvent>>>,
+    pub(crate) attempt: Option<JoinHandle<Vec<GuardEvent>>>,
 }
 
 impl Spreading {
     pub(crate) fn new(config: &GuardConfig, tables: &mut Tables) -> Self {
         if config.vips.is_empty() {
-            tables.set(Part::Spreading, None);
+            tables.install_or_remove(Part::Spreading, None);
         }
         Self {
             ports: config.spread_ports.clone(),
@@ -62,7 +62,7 @@ impl Spreading {
             installed: Vec::new(),
             installed_nodes: BTreeSet::new(),
             is_outdated: true,
-            round: None,
+            attempt: None,
         }
     }
 
@@ -74,15 +74,20 @@ impl Spreading {
 
     /// Replaces the nftables rules that spread clients over the nodes, if the VIPs, their shares or
     /// the nodes have changed.
-    pub(crate) fn install(&mut self, guard: &Guard, interfaces: &Interfaces, tables: &mut Tables) {
+    pub(crate) fn install_rules_if_changed(
+        &mut self,
+        guard: &Guard,
+        interfaces: &Interfaces,
+        tables: &mut Tables,
+    ) {
         if self.awaits_shares {
             return;
         }
         self.is_outdated = false;
-        let vips = VipIndex::all(guard.vips()).filter(|vip| guard.checks_spreading(*vip));
+        let vips = VipIndex::all(guard.vips()).filter(|vip| guard.takes_part_in_spread_check(*vip));
         let vips = vips.filter_map(|vip| {
             let config = &guard.vips()[vip].config;
-            let link = &interfaces.of(vip).open.as_ref()?.link;
+            let link = &interfaces.interface_of_vip(vip).open.as_ref()?.link;
             Some(SpreadVip {
                 shares: self.shares.get(&config.id)?.clone(),
                 addresses: config.addresses.clone(),
@@ -94,12 +99,13 @@ impl Spreading {
             })
         });
         let vips: Vec<SpreadVip> = vips.collect();
-        let nodes = guard.reachability().nodes();
+        let nodes = guard.reachability().cluster_node_macs();
         if vips != self.installed || *nodes != self.installed_nodes {
-            let name = tables.name(Part::Spreading);
-            let table = (!vips.is_empty())
-                .then(|| table::table(&name, &vips, nodes, &self.ports, self.rule_lifetime));
-            tables.set(Part::Spreading, table);
+            let name = tables.table_name(Part::Spreading);
+            let table = (!vips.is_empty()).then(|| {
+                table::build_spreading_table(&name, &vips, nodes, &self.ports, self.rule_lifetime)
+            });
+            tables.install_or_remove(Part::Spreading, table);
             self.installed = vips;
             self.installed_nodes.clone_from(nodes);
         }
@@ -109,21 +115,21 @@ impl Spreading {
     /// node: sends the test datagrams of VIPs to their `peers`, and starts to read the replies.
     /// Also renews the lifetime of the spreading rules. VIPs with the same interface and peer share
     /// the datagrams of each IP version.
-    pub(crate) fn check(
+    pub(crate) fn start_spread_check_attempt(
         &mut self,
         peers: &[(VipIndex, Mac)],
         guard: &Guard,
         interfaces: &Interfaces,
         tables: &mut Tables,
     ) {
-        self.install(guard, interfaces, tables);
+        self.install_rules_if_changed(guard, interfaces, tables);
         if self.installed.is_empty() {
             return;
         }
         let mut sources = BTreeMap::new();
         let mut checks = Vec::new();
         for &(vip, peer) in peers {
-            let Some(open) = &interfaces.of(vip).open else {
+            let Some(open) = &interfaces.interface_of_vip(vip).open else {
                 continue;
             };
             let config = &guard.vips()[vip].config;
@@ -147,18 +153,21 @@ impl Spreading {
             }
             checks.push((vip, peer, mtu, sent_from));
         }
-        let name = tables.name(Part::Spreading);
+        let name = tables.table_name(Part::Spreading);
         if !checks.is_empty() {
-            let requests = table::dump_reached(&name);
-            let dump = tables.keeper.requests.run(move |socket| {
+            let requests = table::returned_datagrams_requests(&name);
+            let dump = tables.keeper.requests.run_on_thread(move |socket| {
                 let replies = requests
                     .iter()
-                    .flat_map(|dump| request(socket, dump).and_then(Reply::accepted));
+                    .flat_map(|dump| request(socket, dump).and_then(Reply::into_result));
                 Ok(replies.flatten().collect::<Vec<_>>())
             });
-            self.round = Some(tokio::spawn(async move {
+            self.attempt = Some(tokio::spawn(async move {
                 let parts = dump.wait().await.unwrap_or_default();
-                let replies: BTreeSet<&[u8]> = parts.iter().flat_map(|part| keys(part)).collect();
+                let replies: BTreeSet<&[u8]> = parts
+                    .iter()
+                    .flat_map(|part| parse_element_keys(part))
+                    .collect();
                 let results = checks.into_iter().map(|(vip, peer, mtu, sent_from)| {
                     let has_returned = |size: u16| {
                         sent_from.iter().all(|source| {
@@ -177,6 +186,6 @@ impl Spreading {
                 results.collect()
             }));
         }
-        tables.keeper.renew(Part::Spreading);
+        tables.keeper.renew_table_lifetimes(Part::Spreading);
     }
 }

@@ -18,11 +18,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::guard::firewall::ring::{TTL_RANGE, first_ttl};
+use crate::guard::firewall::ring::{TTL_RANGE, initial_ttl_for_steps};
 use crate::netlink::nf_tables::{
-    Batch, Family, INGRESS, Key, TYPE_MAC, TableName, dump_elements, element, pair,
+    Batch, Family, INGRESS, Key, TYPE_MAC, TableName, dump_elements, element, map_element,
 };
-use crate::netlink::renewal::limit_lifetime;
+use crate::netlink::renewal::expire_rules_unless_renewed;
 use crate::netlink::rule::{Header, Meta, Rule, SOURCE_PORT};
 use crate::netlink::uapi::NFTA_HOOK_DEV;
 use crate::netlink::{Version, octets};
@@ -59,7 +59,7 @@ impl SpreadVip {
         self.addresses
             .iter()
             .copied()
-            .filter(move |address| version.has(*address))
+            .filter(move |address| version.is_version_of(*address))
     }
 }
 
@@ -73,7 +73,7 @@ pub(super) struct Link {
 
 /// Builds the batch that replaces the nftables table that spreads the VIPs' clients over the nodes.
 /// Its rules apply for `lifetime` unless a renewal follows.
-pub(super) fn table(
+pub(super) fn build_spreading_table(
     name: &TableName,
     vips: &[SpreadVip],
     nodes: &BTreeSet<Mac>,
@@ -85,11 +85,20 @@ pub(super) fn table(
         name,
         "checks that the nodes can pass packets on; with active = all, gives each node its share",
     );
-    limit_lifetime(&mut batch, lifetime);
+    expire_rules_unless_renewed(&mut batch, lifetime);
     for version in Version::ALL {
-        let elements = version.elements(vips.iter().flat_map(|vip| &vip.addresses).copied());
-        batch.add_fixed_set(&version.named("vips"), version.address, elements);
-        batch.add_dynamic_set(&version.named("reached"), version.with_port(), None);
+        let elements =
+            version.address_set_elements(vips.iter().flat_map(|vip| &vip.addresses).copied());
+        batch.add_fixed_set(
+            &version.name_with_version_suffix("vips"),
+            version.address,
+            elements,
+        );
+        batch.add_dynamic_set(
+            &version.name_with_version_suffix("reached"),
+            version.address_and_port_key_type(),
+            None,
+        );
     }
     if !ports.is_empty() {
         batch.add_fixed_set(
@@ -117,9 +126,9 @@ pub(super) fn table(
             let all = vips.iter().flat_map(|vip| vip.addresses_of(version));
             let addresses: Vec<_> = all.collect();
             if !addresses.is_empty() && !ports.is_empty() {
-                add_spreading(&mut batch, &ingress, version, link, &vips, ports);
+                add_client_spreading_rules(&mut batch, &ingress, version, link, &vips, ports);
             }
-            add_check(&mut batch, &ingress, version, link, &addresses);
+            add_spread_check_rules(&mut batch, &ingress, version, link, &addresses);
         }
     }
     batch
@@ -127,18 +136,19 @@ pub(super) fn table(
 
 /// The requests that dump the address and the size of the test datagrams that have come back, one
 /// for each IP version.
-pub(super) fn dump_reached(name: &TableName) -> [Vec<u8>; 2] {
-    Version::ALL.map(|version| dump_elements(FAMILY, name, &version.named("reached")))
+pub(super) fn returned_datagrams_requests(name: &TableName) -> [Vec<u8>; 2] {
+    Version::ALL
+        .map(|version| dump_elements(FAMILY, name, &version.name_with_version_suffix("reached")))
 }
 
 /// A rule that matches Ethernet frames of an IP version. It tests the interface type because nft(8)
 /// otherwise can't read its own listing of a rule that changes MAC addresses.
-fn frame(version: Version) -> Rule {
+fn match_ethernet_frame(version: Version) -> Rule {
     let ethernet = Rule::new().meta_is(Meta::InputType, &libc::ARPHRD_ETHER.to_ne_bytes());
     ethernet.meta_is(Meta::EtherType, &version.ether_type)
 }
 
-fn add_spreading(
+fn add_client_spreading_rules(
     batch: &mut Batch,
     ingress: &str,
     version: Version,
@@ -157,8 +167,8 @@ fn add_spreading(
             groups.entry(&vip.shares).or_default().push(address);
         }
     }
-    let by_port = version.named(&format!("{ingress}_ports"));
-    let by_hash = version.named(&format!("{ingress}_nodes"));
+    let by_port = version.name_with_version_suffix(&format!("{ingress}_ports"));
+    let by_hash = version.name_with_version_suffix(&format!("{ingress}_nodes"));
     batch.add_chain(
         &by_hash,
         "a hash of the client selects a node's MAC address",
@@ -168,35 +178,46 @@ fn add_spreading(
         batch.add_fixed_set(
             &set,
             version.address,
-            version.elements(addresses.iter().copied()),
+            version.address_set_elements(addresses.iter().copied()),
         );
 
         let to_node = format!("{set}_send");
         batch.add_chain(&to_node, "send the packet to that node");
         let unmarked = version
-            .ttl(version.netdev_packet())
+            .load_ttl(version.match_netdev_packet())
             .outside(&TTL_RANGE.0, &TTL_RANGE.1);
-        let marked = version.set_ttl(unmarked, first_ttl(shares.steps));
+        let marked = version.set_ttl(unmarked, initial_ttl_for_steps(shares.steps));
         batch.add_rule(
             &to_node,
-            &marked.because("the TTL marks the packet as spread"),
+            &marked.with_comment("the TTL marks the packet as spread"),
         );
-        let departure = send(batch, frame(version), version, link, addresses);
+        let departure = send_out_with_own_mac(
+            batch,
+            match_ethernet_frame(version),
+            version,
+            link,
+            addresses,
+        );
         batch.add_rule(&to_node, &departure);
 
-        let buckets = shares.buckets();
+        let buckets = shares.assign_hash_buckets();
         // The map has only the buckets of other nodes. A packet of this node's own bucket finds no
         // element, and stays here.
         let others = (0_u32..).zip(&buckets).filter(|(_, mac)| **mac != link.mac);
         let others: Vec<_> = others
-            .map(|(bucket, mac)| pair(&bucket.to_ne_bytes(), &mac.0))
+            .map(|(bucket, mac)| map_element(&bucket.to_ne_bytes(), &mac.0))
             .collect();
         let nodes = batch.add_anonymous_map(Key::Number, (TYPE_MAC, 6), &others);
-        let to_vip = version.destination(frame(version)).in_set(&set);
+        let to_vip = version
+            .load_destination(match_ethernet_frame(version))
+            .in_set(&set);
         let (client, length) = if shares.is_by_source {
-            (version.source(to_vip), version.address.1)
+            (version.load_source(to_vip), version.address.1)
         } else {
-            (version.source_and_port(to_vip, 0), version.address.1 + 4)
+            (
+                version.load_source_and_port(to_vip, 0),
+                version.address.1 + 4,
+            )
         };
         let node = client
             .hash(length, buckets.len() as u32, SEED)
@@ -206,22 +227,26 @@ fn add_spreading(
 
     batch.add_chain(&by_port, "only the ports of services are spread");
     let in_ring = version
-        .ttl(frame(version))
+        .load_ttl(match_ethernet_frame(version))
         .within(&TTL_RANGE.0, &TTL_RANGE.1);
     let from_node = in_ring.load(Header::Link, 6, 6, 0).in_set("nodes");
     batch.add_rule(
         &by_port,
-        &from_node.accept().because("a node has passed it on"),
+        &from_node.accept().with_comment("a node has passed it on"),
     );
-    for ports in ports.iter().filter(|ports| version.has(ports.first.ip())) {
-        let rule = of_transport(version.netdev_packet(), version, ports.transport);
+    for ports in ports
+        .iter()
+        .filter(|ports| version.is_version_of(ports.first.ip()))
+    {
+        let rule =
+            only_with_transport_header(version.match_netdev_packet(), version, ports.transport);
         let rule = version.only_to_ports(rule, ports);
         batch.add_rule(&by_port, &rule.jump(&by_hash));
     }
 
     let to_vip = version
-        .destination(version.netdev_packet())
-        .in_set(&version.named("vips"));
+        .load_destination(version.match_netdev_packet())
+        .in_set(&version.name_with_version_suffix("vips"));
     let mut from_client = to_vip.meta_is(Meta::PacketType, &[libc::PACKET_HOST]);
     if version.is_ipv4() {
         from_client = from_client
@@ -232,13 +257,13 @@ fn add_spreading(
         ingress,
         &from_client
             .jump(&by_port)
-            .because("a fragment stays on this node"),
+            .with_comment("a fragment stays on this node"),
     );
 }
 
 /// Continues `rule` if the header of `transport` directly follows the IP header. That excludes IPv6
 /// fragments.
-fn of_transport(rule: Rule, version: Version, transport: Transport) -> Rule {
+fn only_with_transport_header(rule: Rule, version: Version, transport: Transport) -> Rule {
     rule.bytes_are(
         Header::Network,
         version.protocol_offset,
@@ -246,7 +271,7 @@ fn of_transport(rule: Rule, version: Version, transport: Transport) -> Rule {
     )
 }
 
-fn add_check(
+fn add_spread_check_rules(
     batch: &mut Batch,
     ingress: &str,
     version: Version,
@@ -261,34 +286,40 @@ fn add_check(
     };
     let with_foreign_at = |offset| {
         let rule = version
-            .netdev_packet()
+            .match_netdev_packet()
             .bytes_are(Header::Network, offset, &foreign);
-        of_transport(rule, version, Transport::Udp).destination_port_is(spread_check::PORT)
+        only_with_transport_header(rule, version, Transport::Udp)
+            .destination_port_is(spread_check::PORT)
     };
-    let vips = version.named("vips");
+    let vips = version.name_with_version_suffix("vips");
     let length = version.address.1;
 
     let reply = version
-        .destination(with_foreign_at(version.source_offset))
+        .load_destination(with_foreign_at(version.source_offset))
         .in_set(&vips);
     let reply = version
-        .destination(reply)
-        .load(Header::Transport, SOURCE_PORT, 2, version.next_register())
-        .renew_in(&version.named("reached"), REACHED);
+        .load_destination(reply)
+        .load(
+            Header::Transport,
+            SOURCE_PORT,
+            2,
+            version.register_after_address(),
+        )
+        .add_or_renew_in_set(&version.name_with_version_suffix("reached"), REACHED);
     batch.add_rule(
         ingress,
         &reply
             .drop()
-            .because("spread check: the other node's frames reach this one"),
+            .with_comment("spread check: the other node's frames reach this one"),
     );
 
     let request =
         with_foreign_at(version.destination_offset).meta_is(Meta::PacketType, &[libc::PACKET_HOST]);
-    let request = version.source(request).in_set(&vips);
+    let request = version.load_source(request).in_set(&vips);
     // Swap the source and destination addresses. That leaves the checksums valid.
     let swapped =
         version
-            .source(request)
+            .load_source(request)
             .store(Header::Network, version.destination_offset, length);
     let swapped =
         swapped
@@ -297,16 +328,16 @@ fn add_check(
     let back = swapped
         .load(Header::Link, 6, 6, 0)
         .store(Header::Link, 0, 6);
-    let rule = send(batch, back, version, link, addresses);
+    let rule = send_out_with_own_mac(batch, back, version, link, addresses);
     batch.add_rule(
         ingress,
-        &rule.because("spread check: send it back with swapped addresses"),
+        &rule.with_comment("spread check: send it back with swapped addresses"),
     );
 }
 
 /// Completes `rule` so that it sends a packet for one of `addresses` out of the interface, with
 /// this machine's MAC address as the source.
-fn send(
+fn send_out_with_own_mac(
     batch: &mut Batch,
     rule: Rule,
     version: Version,
@@ -317,7 +348,7 @@ fn send(
         batch.add_interface_map(version, addresses.iter().map(|vip| (*vip, link.index)));
     let from_here = rule.load_bytes(&link.mac.0).store(Header::Link, 6, 6);
     version
-        .destination(from_here)
+        .load_destination(from_here)
         .look_up_in(interfaces, 0)
-        .send_out()
+        .send_out_of_loaded_interface()
 }
