@@ -1,11 +1,12 @@
-//! The end of operator overrides whose target is gone.
+//! The automatic end of operator overrides (drain, maint, move) whose backend, VIP or node is gone.
 //!
-//! An override is *orphaned* on a node whose file lacks its backend, service or VIP, or whose roster
-//! lacks its node. It ends when it is orphaned on each node that has run since then. So one node with
-//! another file ends none, even while the others restart, and a node that was dead before delays nothing.
+//! An override is *orphaned* on a node whose file lacks its backend, service or VIP, or whose
+//! roster lacks its node. It ends when it is orphaned on each node that has run since then. So one
+//! node with another file ends none, even while the others restart, and a node that was dead before
+//! delays nothing.
 //!
-//! Silent nodes may be the other side of a partition. So overrides end only while more nodes run than
-//! are silent.
+//! Silent nodes may be the other side of a partition. So overrides end only while more nodes run
+//! than are silent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,14 +16,16 @@ use crate::members::NodeRecord;
 use crate::model::{MemberId, Override, OverrideTarget, Stamp, Time};
 use crate::vip::VipInstance;
 
-/// An override can arrive before the advertisements of the nodes that have its target. So an override
-/// that no reload of this node has orphaned lasts at least this long.
+/// The least time for which an operator override with an unknown target is kept, unless a reload of
+/// this node has removed the target. An override can arrive before the advertisements of the nodes
+/// that have its target.
 pub(crate) const ARRIVAL_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Orphans {
     own: BTreeMap<Stamp, Orphan>,
-    /// The overrides that are orphaned on each member.
+    /// For each member, the stamps of the operator overrides whose target it doesn't have, as it
+    /// reports them by gossip.
     pub(crate) reported: BTreeMap<MemberId, BTreeSet<Stamp>>,
 }
 
@@ -31,7 +34,8 @@ struct Orphan {
     target: OverrideTarget,
     entry: Override,
     earliest_end: Time,
-    /// The nodes that had the target when they last ran.
+    /// The other nodes that had the override's target when they last ran. The override doesn't end
+    /// while there is one.
     kept_by: BTreeSet<MemberId>,
 }
 
@@ -40,14 +44,15 @@ impl Orphans {
         self.own.keys().copied()
     }
 
-    /// Finds the orphans after a change of the overrides, the file or the roster. New ones last until
-    /// `earliest_end` at least.
-    pub(crate) fn find(&mut self, node: &NodeState, vips: &[VipInstance], earliest_end: Time) {
+    /// Rebuilds the list of the operator overrides whose target this node doesn't have. Call this
+    /// after a change of the overrides, the configuration or the roster. A newly listed override
+    /// lasts until `earliest_end` at least.
+    pub(crate) fn refresh(&mut self, node: &NodeState, vips: &[VipInstance], earliest_end: Time) {
         self.reported
             .retain(|id, _| node.members.get(*id).is_some());
         let mut before = std::mem::take(&mut self.own);
         for (target, entry) in node.overrides.iter() {
-            if entry.is_tombstone() || has_target(node, vips, target) {
+            if entry.is_tombstone() || is_target_known(node, vips, target) {
                 continue;
             }
             let orphan = before.remove(&entry.stamp).unwrap_or_else(|| Orphan {
@@ -60,8 +65,9 @@ impl Orphans {
         }
     }
 
-    /// Returns the overrides that end those whose target no node has.
-    pub(crate) fn find_ends(
+    /// Returns a tombstone (an entry that ends an override) for each operator override whose target
+    /// no node has any more.
+    pub(crate) fn tombstones_to_apply(
         &mut self,
         node: &NodeState,
         now: Time,
@@ -82,26 +88,38 @@ impl Orphans {
                     orphan.kept_by.insert(id);
                 }
             }
-            orphan
-                .kept_by
-                .retain(|id| node.roster.get(*id).is_some_and(NodeRecord::is_expected));
-            if orphan.kept_by.is_empty() && now >= orphan.earliest_end && is_larger_side(node, now)
+            orphan.kept_by.retain(|id| {
+                node.roster
+                    .get(*id)
+                    .is_some_and(NodeRecord::is_expected_to_run)
+            });
+            if orphan.kept_by.is_empty()
+                && now >= orphan.earliest_end
+                && is_on_larger_side_of_partition(node, now)
             {
-                ends.push((orphan.target.clone(), orphan.entry.end()));
+                ends.push((orphan.target.clone(), orphan.entry.to_tombstone()));
             }
         }
         ends
     }
 }
 
-fn is_larger_side(node: &NodeState, now: Time) -> bool {
+fn is_on_larger_side_of_partition(node: &NodeState, now: Time) -> bool {
     let running = 1 + node.members.alive_or_suspect(now).count();
-    let silent = node.roster.expected().filter(|record| record.is_dead());
+    let silent = node
+        .roster
+        .nodes_expected_to_run()
+        .filter(|record| record.is_dead());
     running > silent.count()
 }
 
-/// Whether this node's file has the backend or VIP, or its roster the node.
-pub(crate) fn has_target(node: &NodeState, vips: &[VipInstance], target: &OverrideTarget) -> bool {
+/// Whether this node knows the target of an operator override: a backend or VIP in its
+/// configuration, or a node in its roster of the cluster's nodes.
+pub(crate) fn is_target_known(
+    node: &NodeState,
+    vips: &[VipInstance],
+    target: &OverrideTarget,
+) -> bool {
     let settings = &node.settings;
     let enabled = settings.services.iter().flat_map(|service| {
         service

@@ -1,4 +1,5 @@
-//! The control loop: [`Core`] records the inputs, and lets all other parts decide.
+//! [`Core`], the state machine of one node. It records each input in the part that it concerns, and
+//! lets elections, policy and limits decide once in each round of the control loop.
 
 mod advertise;
 mod agenda;
@@ -14,7 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::ideal_guard::ideal_answer;
+pub use self::ideal_guard::ideal_guard_reply;
 pub use self::saved::SavedState;
 
 use self::advertise::Advertiser;
@@ -24,7 +25,7 @@ use crate::election::{self, Election, Outbox};
 use crate::event::{Effects, Input, Output};
 use crate::guard::{GuardVip, Inherited, VipOrder};
 use crate::limits::{LimitUse, Limits};
-use crate::local::{Context, NodeState, Streak};
+use crate::local::{Context, IndicatorStreak, NodeState};
 use crate::members::{Member, MemberState, Members, Roster};
 use crate::model::timing::Timing;
 use crate::model::{
@@ -40,18 +41,20 @@ use crate::services::{Backend, CheckResult, CheckRun, Health, Pool, Pools, Reach
 use crate::vip::VipInstance;
 use crate::waiting_clients::WaitingClients;
 
-/// All state and decisions of one node. The driver records inputs, calls [`decide`](Self::decide),
-/// and carries out the outputs.
+/// All state and decisions of one node. The driver (the daemon's control loop, which does all I/O)
+/// records inputs, calls [`decide`](Self::decide), and carries out the outputs.
 #[derive(Debug, Clone)]
 pub struct Core {
     node: NodeState,
     /// The VIPs, in the configuration's order.
     pub(crate) vips: Vec<VipInstance>,
     vip_positions: BTreeMap<VipId, usize>,
-    /// The highest term of the VIPs that reloads have removed. The terms of a new VIP begin there
-    /// (R24 of `PROTOCOL.md`).
+    /// The highest term (number of a hold) of the VIPs that reloads have removed. The terms of a
+    /// new VIP begin above it, so that a late resignation can't end a new hold (R24 of
+    /// `PROTOCOL.md`).
     removed_term: u32,
-    /// When the overrides have to be applied: at once after a change, or when one of them expires.
+    /// When the operator overrides (drain, maint, move) have to be applied next: at once after a
+    /// change, or when one of them expires.
     apply_overrides_at: Option<Time>,
     orphans: Orphans,
     advertiser: Advertiser,
@@ -59,7 +62,8 @@ pub struct Core {
     /// The members that get a unicast advertisement after the next decision, for example as the
     /// reply to a query.
     awaiting_reply: BTreeSet<MemberId>,
-    /// Something was recorded since the last decision.
+    /// An input or a reload was recorded since the last call of `decide`, so the next one is due at
+    /// once.
     has_news: bool,
     /// A VIP was removed or its addresses have changed, so the supervisor has to start a new guard.
     needs_new_guard: bool,
@@ -103,10 +107,11 @@ impl Core {
         core
     }
 
-    /// Derives from the configuration which indicators each VIP has.
+    /// Derives from the configuration the indicators of each VIP: the things that each node
+    /// measures about itself to compare it with the others, such as gateway, services and ports.
     fn assign_indicators(&mut self, now: Time) {
         let settings = || self.vips.iter().map(VipInstance::settings);
-        let groups = VipIndicators::of_groups(settings(), &self.node.settings.services);
+        let groups = VipIndicators::by_group(settings(), &self.node.settings.services);
         let faults = groups
             .values()
             .flat_map(|indicators| indicators.faults.values().copied());
@@ -115,7 +120,7 @@ impl Core {
             .map(|(tracked, _)| Indicator::from(*tracked));
         self.node.results.set_indicators(faults.chain(tracked), now);
         for vip in &mut self.vips {
-            let indicators = &groups[&vip.settings().elected_as()];
+            let indicators = &groups[&vip.settings().group_leader_or_self()];
             vip.candidate.set_indicators(Arc::clone(indicators));
         }
         self.effects.wakes_all_vips = true;
@@ -147,9 +152,9 @@ impl Core {
             self.needs_new_guard = true;
         }
         self.assign_indicators(now);
-        self.retire_votes();
-        self.limits.reload();
-        self.orphans.find(&self.node, &self.vips, now);
+        self.retire_votes_of_removed_addresses();
+        self.limits.schedule_rebuild();
+        self.orphans.refresh(&self.node, &self.vips, now);
         // Apply the overrides again: some may name backends or VIPs that this reload has added.
         self.apply_overrides_at = Some(Time::ZERO);
         self.apply_overrides(now);
@@ -158,15 +163,15 @@ impl Core {
         self.has_news = true;
     }
 
-    /// Keeps the votes for the addresses that a reload has taken from their VIPs, until a new guard
-    /// has removed them (R23 of `PROTOCOL.md`).
-    fn retire_votes(&mut self) {
+    /// Keeps requesting the majority's votes for the addresses that a reload has removed from their
+    /// VIPs, until a new guard has removed them from the kernel (R23 of `PROTOCOL.md`).
+    fn retire_votes_of_removed_addresses(&mut self) {
         let of_vips = self.vips.iter().flat_map(|vip| {
             let addresses = vip.settings().addresses.iter();
             addresses.map(|address| (*address, vip.id()))
         });
         if let Some(quorum) = &mut self.node.quorum {
-            quorum.retire_other_addresses(&of_vips.collect());
+            quorum.retire_removed_addresses(&of_vips.collect());
         }
     }
 
@@ -177,8 +182,8 @@ impl Core {
         self.decide(now);
     }
 
-    /// Passes an input to the part that it concerns. Most consequences wait for
-    /// [`decide`](Self::decide). `now` never goes back.
+    /// Stores an input in the part of the core that it concerns. Most consequences wait for
+    /// [`decide`](Self::decide). `now` must not be earlier than in the previous call.
     pub fn record(&mut self, input: Input, now: Time) {
         self.has_news = true;
         self.effects.wakes_all_vips |= input.always_concerns_all_vips();
@@ -191,11 +196,13 @@ impl Core {
                 message,
                 age,
             } => {
-                self.receive(from, address, incarnation, message, now - age, now);
+                self.receive_message(from, address, incarnation, message, now - age, now);
             }
             Input::OtherVersion => node.record_other_version(now),
-            Input::Contact(address) => node.roster.record_contact(address, now),
-            Input::SeedResolved { host, addresses } => node.roster.record_lookup(&host, &addresses),
+            Input::Contact(address) => node.roster.record_possible_node_at(address, now),
+            Input::SeedResolved { host, addresses } => {
+                node.roster.record_seed_dns_result(&host, &addresses)
+            }
             Input::Gossip {
                 member,
                 values,
@@ -203,21 +210,26 @@ impl Core {
             } => {
                 node.roster.record_admin_address(member, values.admin);
                 for (id, record) in values.absent_nodes {
-                    node.roster.record_report(id, record, wall_clock, now);
+                    node.roster
+                        .record_absence_reported_by_peer(id, record, wall_clock, now);
                 }
                 self.orphans
                     .reported
                     .insert(member, values.orphaned_overrides);
             }
-            Input::Forget(member) => node.roster.forget(member),
+            Input::Forget(member) => node.roster.forget_absent_node(member),
             Input::GuardResigned { of, resignation } => {
                 self.receive_guard_resignation(of, resignation, now);
             }
 
-            Input::Held { vip, until } => self.record_hold(vip, until, now),
-            Input::Released { vip } => self.with_vip(vip, now, VipInstance::released),
+            Input::Held { vip, until } => self.record_confirmed_hold(vip, until, now),
+            Input::Released { vip } => {
+                self.with_vip(vip, now, VipInstance::record_addresses_released)
+            }
             Input::HoldLost { vip, cause } => {
-                self.with_vip(vip, now, |vip, context| vip.hold_lost(cause, context));
+                self.with_vip(vip, now, |vip, context| {
+                    vip.record_hold_lost(cause, context)
+                });
             }
             Input::AddressProbed {
                 vip,
@@ -225,26 +237,28 @@ impl Core {
                 competitors,
             } => {
                 self.with_vip(vip, now, |vip, context| {
-                    vip.address_probed(requested_at, &competitors, context);
+                    vip.record_probe_sent(requested_at, &competitors, context);
                 });
             }
             Input::AddressAnswered { vip, mac, by_ip } => {
                 self.with_vip(vip, now, |vip, context| {
-                    vip.address_answered(mac, by_ip, context);
+                    vip.record_address_in_use(mac, by_ip, context);
                 });
             }
             Input::Addition { vip, report } => {
                 self.with_vip(vip, now, |vip, context| {
-                    vip.record_addition(report, context);
+                    vip.record_report_on_added_addresses(report, context);
                 });
             }
-            Input::Adopt(vip) => self.in_election(vip, now, Election::adopt),
+            Input::Adopt(vip) => self.with_election(vip, now, Election::adopt_from_foreign_machine),
             Input::Offer { vip, is_offered } => {
                 self.with_vip(vip, now, |vip, _| vip.is_offered = is_offered);
             }
             Input::ConnectionsCounted { vip, connections } => {
                 effects.revision += 1;
-                self.with_vip(vip, now, |vip, _| vip.resets.record_count(connections));
+                self.with_vip(vip, now, |vip, _| {
+                    vip.resets.record_connection_count(connections)
+                });
             }
             Input::ResetConfirmed { vip, reset } => {
                 self.with_vip(vip, now, |vip, _| vip.resets.record_confirmation(reset));
@@ -255,8 +269,12 @@ impl Core {
                     effects.push(Output::Send { to, message });
                 }
             }
-            Input::Hidden { vip } => self.with_vip(vip, now, |vip, _| vip.resets.record_gap()),
-            Input::NotDraining { vip } => self.with_vip(vip, now, VipInstance::record_refusal),
+            Input::Hidden { vip } => self.with_vip(vip, now, |vip, _| {
+                vip.resets.record_addresses_were_missing()
+            }),
+            Input::NotDraining { vip } => {
+                self.with_vip(vip, now, VipInstance::record_hiding_refused)
+            }
             Input::RingRefused(is_refused) => {
                 for vip in &mut self.vips {
                     vip.ring_view.is_refused = is_refused;
@@ -264,7 +282,9 @@ impl Core {
             }
             Input::Reached { vip, reached } => {
                 effects.revision += 1;
-                self.with_vip(vip, now, |vip, _| vip.ring_view.record_check(reached));
+                self.with_vip(vip, now, |vip, _| {
+                    vip.ring_view.record_test_packet_result(reached)
+                });
             }
             Input::Neighbour { vip, address } => {
                 self.with_vip(vip, now, |vip, _| {
@@ -275,10 +295,10 @@ impl Core {
                 effects.publish_change();
                 self.with_vip(vip, now, |vip, _| vip.candidate.reaches_gateway = answers);
             }
-            Input::Notified { vip, has_failed } => self.record_notify(vip, has_failed, now),
+            Input::Notified { vip, has_failed } => self.record_notify_result(vip, has_failed, now),
             Input::PathChecked { number, outcome } => {
                 effects.revision += 1;
-                node.paths.record(number, outcome);
+                node.paths.record_outcome(number, outcome);
             }
             Input::Host(host) => {
                 if node.paths.host != host {
@@ -291,11 +311,11 @@ impl Core {
                     effects.publish_node_change();
                 }
             }
-            Input::Link { vip, state, mac } => self.record_link(vip, state, mac, now),
+            Input::Link { vip, state, mac } => self.record_link_state(vip, state, mac, now),
             Input::Paused(late) => {
                 for vip in &mut self.vips {
-                    vip.ring_view.record_pause(late, &node.context(now));
-                    vip.candidate.neighbours.record_pause(late, now);
+                    vip.ring_view.record_process_pause(late, &node.context(now));
+                    vip.candidate.neighbours.record_process_pause(late, now);
                 }
             }
             Input::OwnAddress(address) => {
@@ -312,9 +332,9 @@ impl Core {
                 effects.advertise_now = true;
                 if runs {
                     for vip in &mut self.vips {
-                        vip.resets.repeat();
+                        vip.resets.make_next_order_due();
                         // The repeated order makes a new guard renew hidden addresses at once.
-                        if vip.is_hidden() {
+                        if vip.has_hidden_addresses() {
                             effects
                                 .push(Output::Order(vip.id(), VipOrder::Release { drain: true }));
                         }
@@ -322,7 +342,7 @@ impl Core {
                 }
             }
             Input::FenceInstalled => {
-                let hold_ends = self.vips.iter().filter_map(VipInstance::hold_until);
+                let hold_ends = self.vips.iter().filter_map(VipInstance::hold_expires_at);
                 node.fence_closes_at = hold_ends.fold(node.fence_closes_at, Time::min);
                 self.advertiser.is_beacon_due = true;
             }
@@ -340,7 +360,7 @@ impl Core {
             | Input::FileChecked { .. } => self.record_health(input, now),
 
             Input::Override { target, entry } => {
-                if node.overrides.apply(target, entry) == Ok(true) {
+                if node.overrides.insert_if_newer(target, entry) == Ok(true) {
                     self.apply_overrides_at = Some(Time::ZERO);
                     effects.push(Output::OverrideChanged { entry });
                 }
@@ -349,9 +369,9 @@ impl Core {
                 node.becomes_witness = becomes_witness;
                 effects.wakes_all_vips = true;
             }
-            Input::Transfers(transfers) => node.transfers.record(transfers, now),
+            Input::Transfers(transfers) => node.transfers.record_sync_state(transfers, now),
             Input::BackendLoads(loads) => self.limits.record_loads(&loads),
-            Input::Synced => node.readiness.set_synced(),
+            Input::Synced => node.readiness.record_gossip_synced(),
             Input::Shutdown => {
                 node.record_stop_request(now);
                 // Advertise at once that this node is leaving. A witness or a drained node has no
@@ -372,7 +392,7 @@ impl Core {
                 failure,
             } => {
                 node.services
-                    .record_addresses(backend, &name, &addresses, failure, effects);
+                    .record_dns_lookup(backend, &name, &addresses, failure, effects);
             }
             Input::HealthChecked {
                 backend,
@@ -410,11 +430,17 @@ impl Core {
                 advice,
                 failure,
             } => {
-                node.services
-                    .record_advice(backend, address, advice, failure.as_ref(), effects);
+                node.services.record_agent_report(
+                    backend,
+                    address,
+                    advice,
+                    failure.as_ref(),
+                    effects,
+                );
             }
             Input::ConnectFailed { backend, address } => {
-                node.services.eject(backend, address, now, effects);
+                node.services
+                    .eject_after_failed_connect(backend, address, now, effects);
             }
             Input::ConnectOverdue { backend, address } => {
                 node.services
@@ -422,7 +448,7 @@ impl Core {
             }
             Input::ConnectSucceeded { backend, address } => {
                 node.services
-                    .record_connection(backend, address, now, effects);
+                    .record_successful_connect(backend, address, now, effects);
             }
             Input::HealthViews {
                 member,
@@ -430,7 +456,7 @@ impl Core {
                 verdicts,
             } => {
                 node.services
-                    .record_views(member, service, &verdicts, effects);
+                    .record_member_verdicts(member, service, &verdicts, effects);
             }
             Input::Listening { service, listening } => {
                 effects.revision += 1;
@@ -446,51 +472,60 @@ impl Core {
             } => {
                 let passes = failure.is_none();
                 if !is_extra {
-                    node.services.record_check(check, failure, None, effects);
+                    node.services
+                        .record_check_result(check, failure, None, effects);
                 }
-                node.services.record_run(check, passes, now - age, effects);
+                node.services
+                    .record_check_run(check, passes, now - age, effects);
             }
             Input::FileChecked { check, number } => {
-                node.services.record_check(
+                node.services.record_check_result(
                     check,
                     (number != 0).then_some(CommandFailure::Number(number)),
                     Some(number),
                     effects,
                 );
-                node.services.record_run(check, number == 0, now, effects);
+                node.services
+                    .record_check_run(check, number == 0, now, effects);
             }
             other => debug_assert!(false, "{other:?} is not about health"),
         }
     }
 
-    /// The leader of a group has the state of all its programs.
-    fn record_notify(&mut self, vip: VipId, has_failed: bool, now: Time) {
-        if let Some(leader) = self.vip(vip).map(|vip| vip.settings().elected_as()) {
+    /// Records whether the `notify` commands of `vip` have failed. For a VIP in a group the result
+    /// is stored at the group's leader, which keeps the results of all VIPs in the group.
+    fn record_notify_result(&mut self, vip: VipId, has_failed: bool, now: Time) {
+        if let Some(leader) = self
+            .vip(vip)
+            .map(|vip| vip.settings().group_leader_or_self())
+        {
             self.with_vip(leader, now, |leader, _| {
-                leader.candidate.path.record_notify(vip, has_failed);
+                leader.candidate.path.record_notify_result(vip, has_failed);
             });
         }
     }
 
-    fn record_hold(&mut self, vip: VipId, until: Time, now: Time) {
+    fn record_confirmed_hold(&mut self, vip: VipId, until: Time, now: Time) {
         let Some(index) = self.vip_index(vip) else {
             return;
         };
         // The confirmation of a renewal only moves a deadline into the future, so it doesn't wake
         // the VIP for a decision.
         if !self.vips[index].election.extend_hold(until) {
-            self.in_election(vip, now, |election, situation| {
-                election.hold_confirmed(until, situation);
+            self.with_election(vip, now, |election, situation| {
+                election.handle_hold_confirmed(until, situation);
             });
         }
     }
 
-    fn record_link(&mut self, vip: VipId, state: LinkState, mac: Mac, now: Time) {
+    fn record_link_state(&mut self, vip: VipId, state: LinkState, mac: Mac, now: Time) {
         let Some(index) = self.vip_index(vip) else {
             return;
         };
-        let any_link =
-            |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().ineligibility().is_none());
+        let any_link = |vips: &[VipInstance]| {
+            vips.iter()
+                .any(|vip| vip.link().ineligibility_cause().is_none())
+        };
         let had_link = any_link(&self.vips);
         let before = self.vips[index].link();
         self.vips[index].candidate.link = Some(state);
@@ -502,29 +537,32 @@ impl Core {
         let services = &mut self.node.services;
         if had_link && any_link(&self.vips) {
             // This link has just returned, and the node may not reach its backends yet. That needs
-            // no note during a round of health checks, because the node isn't ready then anyway: it
+            // no note during a sweep of health checks, because the node isn't ready then anyway: it
             // has just started, or all its links have returned together.
-            if before.ineligibility().is_some() && services.is_round_complete() {
+            if before.ineligibility_cause().is_some() && services.is_sweep_complete() {
                 self.vips[index].candidate.link_returned_at = Some(now);
             }
             // The node stays ready, so that the VIPs on other interfaces don't move. Check the
             // backends at once, to find those that it no longer reaches.
-            services.request_checks();
+            services.request_check_of_all_backends();
         } else {
             // All links are down, or the first one has returned. The earlier health checks say
             // nothing about now, so the node isn't ready until all backends are checked again.
-            services.start_round(&mut self.effects);
+            services.start_sweep(&mut self.effects);
         }
     }
 
-    /// The next action for the driver, if there is one.
+    /// Removes and returns the oldest queued action that the caller has to carry out, such as
+    /// sending a message. `None` if the queue is empty.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.effects.outputs.pop_front()
     }
 
-    /// An advertisement for a node that has just appeared. The driver sends it at once.
-    pub fn introduce(&mut self, now: Time) -> Advertisement {
-        self.advertiser.broadcast(&mut self.node, &self.vips, now)
+    /// Builds an advertisement to all members outside the regular schedule, for example for a node
+    /// that has just appeared. The caller sends it at once.
+    pub fn build_extra_advertisement(&mut self, now: Time) -> Advertisement {
+        self.advertiser
+            .next_broadcast(&mut self.node, &self.vips, now)
     }
 
     /// When [`decide`](Self::decide) is due at the latest. Every input can change it.
@@ -534,7 +572,7 @@ impl Core {
         }
         let deadlines = [
             self.agenda.deadline(),
-            self.node.next_change(self.decided_at),
+            self.node.next_shared_deadline(self.decided_at),
             self.outbox.deadline(),
             self.node.readiness.deadline(),
             self.apply_overrides_at,
@@ -558,23 +596,27 @@ impl Core {
     pub fn decide(&mut self, now: Time) {
         self.has_news = false;
         let previous = std::mem::replace(&mut self.decided_at, now);
-        self.effects.wakes_all_vips |= self.node.next_change(previous).is_some_and(|at| now >= at);
+        self.effects.wakes_all_vips |= self
+            .node
+            .next_shared_deadline(previous)
+            .is_some_and(|at| now >= at);
         if self.node.update_roster(now, &mut self.effects) {
             self.orphans
-                .find(&self.node, &self.vips, now + ARRIVAL_DELAY);
+                .refresh(&self.node, &self.vips, now + ARRIVAL_DELAY);
         }
-        for (target, entry) in self.orphans.find_ends(&self.node, now) {
+        for (target, entry) in self.orphans.tombstones_to_apply(&self.node, now) {
             self.record(Input::Override { target, entry }, now);
         }
         self.apply_overrides(now);
-        self.node.update(now, &mut self.effects);
-        self.update_paths(now);
+        self.node
+            .update_services_and_readiness(now, &mut self.effects);
+        self.update_path_checks(now);
         let wakes_all = std::mem::take(&mut self.effects.wakes_all_vips);
         if wakes_all {
-            self.agenda.wake_all(now);
+            self.agenda.make_all_vips_due(now);
         }
-        let due = self.with_groups(self.agenda.due(now));
-        self.update_results(&due, wakes_all, now);
+        let due = self.add_vips_of_same_groups(self.agenda.due_vips(now));
+        self.update_indicator_results(&due, wakes_all, now);
         let has_other_nodes = wakes_all || !due.is_empty();
         if !due.is_empty() {
             self.decide_vips(due, now);
@@ -588,19 +630,20 @@ impl Core {
         );
         self.request_votes(now);
         self.send_resignations(now);
-        self.advertiser.update(
+        self.advertiser.advertise_and_renew_if_due(
             &mut self.node,
             &self.vips,
             &mut self.limits,
             now,
             &mut self.effects,
         );
-        self.send_replies(now);
+        self.send_requested_advertisements(now);
         self.reset_waiting_clients(now);
     }
 
-    /// Lets the guard reset the clients of dead nodes, at the VIPs that this node holds. While a
-    /// ring is in doubt, the kernel would drop the clients' replies.
+    /// Orders the guard to provoke TCP resets for the clients of dead nodes, at the VIPs that this
+    /// node holds. A VIP is skipped while its ring (the nodes that pass its packets on) may be
+    /// incomplete, because the kernel then drops the clients' replies instead of resetting them.
     fn reset_waiting_clients(&mut self, now: Time) {
         let resets = |id| {
             let vip = self.vip_positions.get(&id).map(|at| &self.vips[*at]);
@@ -608,14 +651,15 @@ impl Core {
         };
         for list in self
             .waiting_clients
-            .take_due(&self.node.members, resets, now)
+            .take_clients_to_reset(&self.node.members, resets, now)
         {
             self.effects.push(Output::ResetClients(list));
         }
     }
 
-    /// Adds the rest of their groups to some positions of VIPs.
-    fn with_groups(&self, mut due: Vec<usize>) -> Vec<usize> {
+    /// Extends `due`, a sorted list of positions in `self.vips`, by all VIPs that are in a group
+    /// with one of the listed VIPs.
+    fn add_vips_of_same_groups(&self, mut due: Vec<usize>) -> Vec<usize> {
         let leader = |at: &usize| self.vips[*at].settings().leader;
         let leaders: BTreeSet<VipId> = due.iter().filter_map(leader).collect();
         if !leaders.is_empty() {
@@ -627,11 +671,15 @@ impl Core {
         due
     }
 
-    /// Updates this node's results of the indicators, before the VIPs at the positions `due` compare them.
-    fn update_results(&mut self, due: &[usize], has_news: bool, now: Time) {
+    /// Updates this node's results of the indicators (gateway, services, checks, ports), before the
+    /// VIPs at the positions `due` compare them with those of other nodes. Without `has_news`, no
+    /// verdict has changed on any node.
+    fn update_indicator_results(&mut self, due: &[usize], has_news: bool, now: Time) {
         for index in due {
             let mut samples = Vec::new();
-            self.with_vip_at(*index, now, |vip, context| samples = vip.measure(context));
+            self.with_vip_at(*index, now, |vip, context| {
+                samples = vip.measure_indicators(context)
+            });
             for sample in samples {
                 self.node.results.record(sample, now);
             }
@@ -645,8 +693,8 @@ impl Core {
         results.update(has_news, services, members, now, &mut self.effects);
     }
 
-    /// Decides the VIPs at the sorted positions `due`, and a VIP with `placement = "spread"` that has
-    /// to move.
+    /// Runs election and policy for the VIPs at the sorted positions `due`. A VIP with
+    /// `placement = "spread"` that has to move to balance the nodes is decided, too.
     fn decide_vips(&mut self, mut due: Vec<usize>, now: Time) {
         let context = self.node.context(now);
         let mut grouped = Vec::new();
@@ -656,7 +704,7 @@ impl Core {
                 grouped.push((&mut vip.candidate, holder));
             }
         }
-        group::update(grouped, &context);
+        group::update_group_states(grouped, &context);
         let is_spread =
             |vip: &&VipInstance| vip.settings().preempt_policy.placement == Placement::Spread;
         let mut rebalance = None;
@@ -669,7 +717,7 @@ impl Core {
                     candidate: &vip.candidate,
                     election: &vip.election,
                 });
-            rebalance = placement::rebalance(&spread.collect::<Vec<_>>(), &context);
+            rebalance = placement::next_rebalancing_move(&spread.collect::<Vec<_>>(), &context);
             due.extend(rebalance.and_then(|(vip, _)| self.vip_index(vip)));
         }
         due.sort_unstable();
@@ -690,26 +738,27 @@ impl Core {
         let context = self.node.context(now);
         let decided = due.into_iter().map(|at| Decided {
             vip: at,
-            rests_until: self.vips[at].rests_until(&context),
+            rests_until: self.vips[at].may_skip_updates_until(&context),
             deadline: self.vips[at].deadline(&context),
         });
-        self.agenda.record(decided, now);
+        self.agenda.schedule_decided_vips(decided, now);
     }
 
-    /// Adapts the path checks to the holders, and passes their results to the policy.
-    fn update_paths(&mut self, now: Time) {
+    /// Plans the path checks (test connections to other nodes) for the present holders of the VIPs,
+    /// and passes their latest results to each VIP's policy.
+    fn update_path_checks(&mut self, now: Time) {
         let revision = self.revision();
         let context = self.node.context(now);
-        let Some(checks) = self.path_plan.update(&self.vips, revision, &context) else {
+        let Some(checks) = self.path_plan.replan_if_due(&self.vips, revision, &context) else {
             return;
         };
-        let own = path_check_plan::own_role(&self.vips, &context);
+        let own = path_check_plan::own_role_in_path_checks(&self.vips, &context);
         let NodeState { paths, members, .. } = &mut self.node;
         let changed_checks = paths.replace_checks(checks, self.path_plan.has_repair);
-        if paths.evaluate(own, members, now) {
+        if paths.update_advertised_results(own, members, now) {
             self.effects.publish_node_change();
         }
-        let results = paths.results_of_holds(own);
+        let results = paths.results_by_vip(own);
         self.effects
             .outputs
             .extend(changed_checks.map(Output::CheckPaths));
@@ -717,7 +766,7 @@ impl Core {
             let view = results.get(&vip.id()).copied();
             if std::mem::replace(&mut vip.candidate.path.view, view) != view {
                 self.effects.publish_change();
-                self.agenda.wake(index, now);
+                self.agenda.make_vip_due(index, now);
             }
         }
     }
@@ -729,7 +778,7 @@ impl Core {
             return;
         }
         self.orphans
-            .find(&self.node, &self.vips, now + ARRIVAL_DELAY);
+            .refresh(&self.node, &self.vips, now + ARRIVAL_DELAY);
         let NodeState {
             overrides,
             admin_state,
@@ -740,36 +789,39 @@ impl Core {
         } = &mut self.node;
         self.apply_overrides_at = overrides.deadline(now);
         self.effects.wakes_all_vips = true;
-        *admin_state = overrides.node(&settings.name, now);
+        *admin_state = overrides.node_state(&settings.name, now);
         services.apply_overrides(overrides, now, &mut self.effects);
         let backends = services.list.iter().flat_map(Service::backends);
-        let drained = backends.filter(|backend| backend.admin() != AdminState::Ready);
+        let drained = backends.filter(|backend| backend.admin_state() != AdminState::Ready);
         let sum = drained.fold(0, |sum, backend| sum ^ hash(backend.id().0));
         self.effects.advertise_now |= std::mem::replace(drained_backends, sum) != sum;
         let context = self.node.context(now);
         for index in 0..self.vips.len() {
             let leader = self
                 .vip_positions
-                .get(&self.vips[index].settings().elected_as());
+                .get(&self.vips[index].settings().group_leader_or_self());
             let name = self.vips[*leader.unwrap_or(&index)].name();
-            let destination = self.node.overrides.pin(name, now);
-            let stamp = self.node.overrides.move_stamp(name);
+            let destination = self.node.overrides.pinned_holder(name, now);
+            let stamp = self.node.overrides.latest_move_stamp(name);
             self.vips[index]
                 .candidate
                 .record_move(destination, stamp, &context);
         }
     }
 
-    fn in_election(
+    fn with_election(
         &mut self,
         vip: VipId,
         now: Time,
         step: impl FnOnce(&mut Election, &election::Situation<'_>),
     ) {
-        self.with_vip(vip, now, |vip, context| vip.in_election(context, step));
+        self.with_vip(vip, now, |vip, context| {
+            vip.run_election_step(context, step)
+        });
     }
 
-    /// Wakes a VIP, runs `step` on its record, and carries out the actions that follow.
+    /// Runs `step` on the state of a VIP, queues the outputs that follow, and makes the next round
+    /// decide that VIP. Does nothing if the VIP isn't configured.
     fn with_vip(
         &mut self,
         vip: VipId,
@@ -777,7 +829,7 @@ impl Core {
         step: impl FnOnce(&mut VipInstance, &Context<'_>),
     ) {
         if let Some(index) = self.vip_index(vip) {
-            self.agenda.wake(index, now);
+            self.agenda.make_vip_due(index, now);
             self.with_vip_at(index, now, step);
         }
     }
@@ -789,16 +841,22 @@ impl Core {
         step: impl FnOnce(&mut VipInstance, &Context<'_>),
     ) {
         let vip = &mut self.vips[index];
-        let summary = vip.advertised_summary();
+        let summary = vip.urgent_advertisement_fields();
         let was_holding = vip.is_holding();
         let had_addition = vip.addition.is_some();
         step(vip, &self.node.context(now));
+        // While added addresses were acquired separately, the guard had them as a VIP of their own.
+        // The VIPs of a guard never change, so the end of that needs a new guard.
         self.needs_new_guard |= had_addition && vip.addition.is_none();
-        if vip.advertised_summary() != summary {
+        if vip.urgent_advertisement_fields() != summary {
             self.effects.publish_change();
-            self.agenda.wake(index, now);
+            self.agenda.make_vip_due(index, now);
         }
-        let new_hold_end = if was_holding { None } else { vip.hold_until() };
+        let new_hold_end = if was_holding {
+            None
+        } else {
+            vip.hold_expires_at()
+        };
         for output in vip.outputs.drain(..) {
             // Send a member only one query, even if several VIPs ask for it: one reply has the
             // state of all VIPs.
@@ -815,7 +873,8 @@ impl Core {
         }
         if let Some(resignation) = vip.resignation.take() {
             self.node.record_release(resignation, now);
-            self.outbox.broadcast(resignation, &self.node.members);
+            self.outbox
+                .queue_for_all_members(resignation, &self.node.members);
         }
         if let Some(end) = new_hold_end.filter(|end| now < *end) {
             // A hold has begun, and the guard has opened its fence until `end`. Track the earliest
@@ -840,7 +899,7 @@ impl Core {
     }
 }
 
-/// What the driver, status and tests read.
+/// The methods by which the driver, the status report and tests query the state of the core.
 impl Core {
     /// Whether this node may hold VIPs: it can serve clients and isn't stopping.
     pub fn is_ready(&self) -> bool {
@@ -849,8 +908,10 @@ impl Core {
 
     /// Whether a VIP has just begun to drain, and its connections are not counted yet. A status
     /// should wait for that number. This is true for some milliseconds, and 300 ms at most.
-    pub fn awaits_first_count(&self, now: Time) -> bool {
-        self.vips.iter().any(|vip| vip.awaits_first_count(now))
+    pub fn awaits_first_connection_count(&self, now: Time) -> bool {
+        self.vips
+            .iter()
+            .any(|vip| vip.awaits_first_connection_count(now))
     }
 
     /// Whether this node needs a majority, and doesn't vote yet because it has just started (R14 of
@@ -859,8 +920,8 @@ impl Core {
         self.quorum().is_some() && !self.node.can_vote
     }
 
-    /// Whether the process can end: every VIP is released, and the running members have
-    /// acknowledged that.
+    /// Whether a requested stop is complete, so that the process can end: every VIP is released,
+    /// and the running members have acknowledged the resignations.
     pub fn is_stopped(&self) -> bool {
         let has_released = self
             .vips
@@ -870,17 +931,20 @@ impl Core {
             .outbox
             .recipients()
             .filter_map(|id| self.members().get(id));
-        let is_awaited = |member: &Member| member.is_present(self.decided_at);
+        let is_awaited = |member: &Member| member.is_alive_or_suspect(self.decided_at);
         self.node.stop.is_some() && has_released && !recipients.any(is_awaited)
     }
 
-    /// Whether the driver also sends the current advertisement as a beacon, by multicast, which
-    /// keeps the fence open. Call this right before sending.
-    pub fn take_beacon(&mut self, now: Time) -> bool {
-        self.advertiser.take_beacon(&mut self.node, &self.vips, now)
+    /// Returns whether the advertisement that leaves now also goes out as a beacon. A beacon is a
+    /// multicast copy that keeps the fence (the packet filter that silences a hung node's VIPs)
+    /// open. Call this right before sending, because a process pause can void a planned beacon.
+    pub fn confirm_beacon(&mut self, now: Time) -> bool {
+        self.advertiser
+            .confirm_beacon(&mut self.node, &self.vips, now)
     }
 
-    /// The holder of a VIP, if this node knows one that may be alive.
+    /// The node that holds a VIP, which can be this one. `None` if no holder is known, or the last
+    /// one has resigned or counts as dead.
     pub fn holder(&self, vip: VipId, now: Time) -> Option<MemberId> {
         self.vip(vip)?.holder(&self.node.context(now))
     }
@@ -891,7 +955,7 @@ impl Core {
     }
 
     /// Whether this node's interface can have only the IPv4 or only the IPv6 addresses of a VIP.
-    pub fn is_partial(&self, vip: VipId) -> bool {
+    pub fn lacks_ip_version(&self, vip: VipId) -> bool {
         self.vip(vip)
             .is_some_and(|vip| vip.link() == LinkState::Partial)
     }
@@ -902,7 +966,8 @@ impl Core {
             .is_some_and(|vip| vip.election.is_address_answered())
     }
 
-    /// Whether this node holds a VIP, the path checks of it or of its group fail, and no starting program
+    /// Whether the `notify` commands of a VIP should run again: this node holds the VIP, other
+    /// nodes' path checks of the VIP or its group fail, and no program that is still starting
     /// explains that.
     pub(crate) fn needs_repeated_notify(&self, vip: VipId, now: Time) -> bool {
         let leader = self
@@ -914,10 +979,11 @@ impl Core {
             .is_some_and(|vip| vip.candidate.path.needs_repeated_notify(now))
     }
 
-    /// The addresses of `local_ports` at which no program on this holder has listened for some seconds,
-    /// while no other node checks the VIP. The path checks of another node would show that.
+    /// The addresses of a VIP's `local_ports` at which no local program has listened for some
+    /// seconds. Empty unless this node holds the VIP and no other node has a path check verdict on
+    /// it, because such a verdict would already show the fault.
     pub fn unchecked_missing_listeners(&self, vip: &VipInstance) -> Vec<SocketAddr> {
-        let Some(leader) = self.vip(vip.settings().elected_as()) else {
+        let Some(leader) = self.vip(vip.settings().group_leader_or_self()) else {
             return Vec::new();
         };
         let hold = Holder {
@@ -926,7 +992,10 @@ impl Core {
         };
         let now = self.decided_at;
         if !vip.is_holding()
-            || self.members().path_verdict(leader.id(), hold, now) != Verdict::Unknown
+            || self
+                .members()
+                .combined_path_check_result(leader.id(), hold, now)
+                != Verdict::Unknown
         {
             return Vec::new();
         }
@@ -934,30 +1003,42 @@ impl Core {
         indicators.missing_listeners(&self.node.context(now))
     }
 
-    /// This node's path checks.
-    pub fn paths(&self) -> &path_checks::Paths {
+    /// This node's path checks (test connections to VIPs, other nodes and backends), with their
+    /// latest results.
+    pub fn path_checks(&self) -> &path_checks::Paths {
         &self.node.paths
     }
 
-    /// The addresses that this node holds, and at which no path check gets an answer. The driver
-    /// reports whether clients are served there.
-    pub fn silent_addresses(&self) -> impl Iterator<Item = IpAddr> {
+    /// The addresses of the VIPs that this node holds and at which no port answers the path checks
+    /// of other nodes. The driver reports whether real clients are served there all the same.
+    pub fn unreachable_held_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let candidates = self.vips.iter().map(|vip| &vip.candidate);
-        let silent = candidates.filter(|own| own.path.is_silent());
+        let silent = candidates.filter(|own| own.path.answers_no_path_check());
         silent.flat_map(|own| own.indicators.addresses.iter().copied())
     }
 
-    /// Why an eligible node holds a VIP or doesn't, with the remaining time of its wait, or zero.
-    /// `None` if the node doesn't advertise the VIP. For a VIP in a group, this is the reason for the
-    /// group's leader.
-    pub fn reason(&self, vip: VipId, node: MemberId, now: Time) -> Option<(Reason, Duration)> {
-        let vip = self.vip(vip)?.settings().elected_as();
+    /// Why the eligible `node` holds a VIP or doesn't, with the time that it still has to wait for
+    /// the VIP, or zero. `None` if the node doesn't advertise the VIP. For a VIP in a group, this
+    /// is the reason for the group's leader.
+    pub fn placement_reason(
+        &self,
+        vip: VipId,
+        node: MemberId,
+        now: Time,
+    ) -> Option<(Reason, Duration)> {
+        let vip = self.vip(vip)?.settings().group_leader_or_self();
         let advertised = |id| {
             if id == self.node.settings.me {
-                return Some((self.advertised(vip, now)?, self.node.settings.config));
+                return Some((
+                    self.own_vip_advertisement(vip, now)?,
+                    self.node.settings.config,
+                ));
             }
             let member = self.members().get(id)?;
-            Some((*member.advertised(vip)?, member.advertisement().config))
+            Some((
+                *member.advertised_vip_entry(vip)?,
+                member.advertisement().config,
+            ))
         };
         let (own, own_file) = advertised(node)?;
         let holder = self.holder(vip, now);
@@ -965,7 +1046,7 @@ impl Core {
             Some(_) if holder == Some(node) => (Reason::Holds, 0),
             Some((theirs, file)) => {
                 let allows_return = own_file == file || self.node.files.is_older(file, own_file);
-                policy::reason_of(node, &own, &theirs, allows_return)
+                policy::why_not_holder(node, &own, &theirs, allows_return)
             }
             None if own.address_answered => (Reason::AddressAnswered, 0),
             None => (Reason::Vacant, 0),
@@ -973,9 +1054,9 @@ impl Core {
         Some((reason, Duration::from_secs(seconds.into())))
     }
 
-    /// Whether the configuration file of `node` is older than that of `other`. Either can be this node.
-    /// False if the age of a file is unknown.
-    pub fn has_older_file(&self, node: MemberId, other: MemberId) -> bool {
+    /// Whether the configuration file of `node` is older than that of `other`. Either can be this
+    /// node. False if the age of a file is unknown.
+    pub fn has_older_config(&self, node: MemberId, other: MemberId) -> bool {
         let file_of = |id| {
             if id == self.node.settings.me {
                 return Some(self.node.settings.config);
@@ -988,72 +1069,93 @@ impl Core {
         }
     }
 
-    /// The failed indicators that are faults of a VIP on a node, as far as this node's file has them.
+    /// The faults that count against `node` as a holder of a VIP: the indicators (gateway, service,
+    /// listener, port and so on) that fail there. Only those that this node's configuration has for
+    /// the VIP are listed.
     pub fn faults(&self, vip: VipId, node: MemberId, now: Time) -> Vec<Indicator> {
         let context = self.node.context(now);
         let fails = |id| match self.members().get(node) {
-            Some(member) => Streak::of(member, id).is_some_and(Streak::fails),
+            Some(member) => {
+                IndicatorStreak::advertised_by(member, id).is_some_and(IndicatorStreak::fails)
+            }
             None => self.node.results.get(id, now).fails(),
         };
         let vips = self.vip(vip).into_iter();
-        let indicators = vips.flat_map(|vip| vip.candidate.indicators.failing_anywhere(&context));
+        let indicators =
+            vips.flat_map(|vip| vip.candidate.indicators.failing_on_any_node(&context));
         indicators
             .filter(|(id, _)| fails(*id))
             .map(|(_, indicator)| indicator)
             .collect()
     }
 
-    /// The nodes that would get a VIP from this holder but for their back-off, each with its end.
-    pub fn backed_off(&self, vip: VipId, now: Time) -> Vec<(MemberId, Time)> {
+    /// The nodes to which this holder would hand a VIP back, but which wait out a back-off because
+    /// they have lost it too often. Each comes with the time at which its back-off ends.
+    pub fn nodes_in_back_off(&self, vip: VipId, now: Time) -> Vec<(MemberId, Time)> {
         let context = self.node.context(now);
         let vips = self.vip(vip).into_iter();
-        let delayed = vips.flat_map(|vip| vip.candidate.delayed_returns(&context));
+        let delayed = vips.flat_map(|vip| vip.candidate.delayed_failbacks(&context));
         let backed_off = delayed.filter(|delay| delay.reason == Reason::BackOff);
         backed_off
             .map(|delay| (delay.member, delay.until))
             .collect()
     }
 
-    /// Whether the path checks of other nodes suggest a fault on this one.
-    pub fn is_unreachable(&self) -> bool {
+    /// Whether the path checks (test connections) of other nodes suggest that clients can't reach a
+    /// port of this node, for example because of its firewall.
+    pub fn seems_unreachable(&self) -> bool {
         let paths = &self.node.paths;
         let has_closed_port = paths.abilities.count_closed_ports() > 0;
         self.vips.iter().any(|vip| {
             let mut failed = vip.own_failures().iter();
-            vip.candidate.path.is_failing()
-                || !vip.serving_nodes().is_empty() && paths.watches_clients() && has_closed_port
-                || vip.is_marked() && has_closed_port
+            vip.candidate.path.fails_path_checks()
+                || !vip.serving_nodes().is_empty()
+                    && paths.needs_served_ports_report()
+                    && has_closed_port
+                || vip.has_failed_in_last_hold() && has_closed_port
                 || failed.any(|indicator| matches!(indicator, Indicator::Port(..)))
         })
     }
 
     /// What this node's advertisements contain about a VIP.
-    pub fn advertised(&self, vip: VipId, now: Time) -> Option<VipAdvertisement> {
+    pub fn own_vip_advertisement(&self, vip: VipId, now: Time) -> Option<VipAdvertisement> {
         Some(self.vip(vip)?.advertisement(&self.node.context(now)))
     }
 
-    /// What a tracked service or check contributes to this node's candidacy for a VIP.
-    pub fn contribution(&self, vip: VipId, tracked: Tracked) -> Option<Contribution> {
+    /// What a tracked service or check contributes to this node's priority or eligibility for a
+    /// VIP. `None` if the VIP doesn't track it.
+    pub fn tracked_contribution(&self, vip: VipId, tracked: Tracked) -> Option<Contribution> {
         let track = &self.vip(vip)?.settings().track;
         let (_, weight) = track.iter().find(|(known, _)| *known == tracked)?;
-        Some(policy::contribution(tracked, *weight, &self.node.services))
+        Some(policy::current_contribution(
+            tracked,
+            *weight,
+            &self.node.services,
+        ))
     }
 
-    /// The part of a service's backends that this node or a member reaches.
-    pub fn reach(&self, service: &Service, node: MemberId, now: Time) -> Reach {
+    /// How many of a service's backends count, and how many of them `node` has lost although
+    /// another node reaches them. `node` can be this node or a member.
+    pub fn backend_reach(&self, service: &Service, node: MemberId, now: Time) -> Reach {
         if node == self.node.settings.me {
-            return service.reach();
+            return service.backend_reach();
         }
-        service.reach_of(node, self.node.peers(now))
+        service.backend_reach_of(node, self.node.peers(now))
     }
 
-    /// The running nodes that have [lost](Backend::is_lost) the backend at a position in its service.
-    /// This node can be one of them.
-    pub fn lost_on(&self, service: &Service, position: usize, now: Time) -> Vec<MemberId> {
+    /// The running nodes that have [lost](Backend::is_lost) a backend: their checks of it keep
+    /// failing while another node reaches it. `position` is the backend's index in `service`. This
+    /// node can be one of them.
+    pub fn nodes_that_lost_backend(
+        &self,
+        service: &Service,
+        position: usize,
+        now: Time,
+    ) -> Vec<MemberId> {
         let peers = self.node.peers(now);
         let running = self.members().alive_or_suspect(now).map(|(id, _)| id);
         let mut nodes: Vec<_> = running
-            .filter(|id| peers.has_lost(*id, service, position))
+            .filter(|id| peers.has_member_lost_backend(*id, service, position))
             .collect();
         let own = service.backends().get(position);
         if own.is_some_and(Backend::is_lost) {
@@ -1062,10 +1164,12 @@ impl Core {
         nodes
     }
 
-    /// The order of the running nodes, to find out which of them each VIP can do without, and where
-    /// it can be moved.
-    pub fn order(&self, now: Time) -> NodeOrder<'_> {
-        let mut own = self.advertiser.current(&self.node, &self.vips, now);
+    /// A snapshot that ranks the running nodes for each VIP, by their advertisements. It shows
+    /// which node could take a VIP over, and whether an operator's move is possible.
+    pub fn node_order(&self, now: Time) -> NodeOrder<'_> {
+        let mut own = self
+            .advertiser
+            .current_advertisement(&self.node, &self.vips, now);
         own.vips.sort_unstable_by_key(|vip| vip.vip);
         let others = self
             .members()
@@ -1084,13 +1188,14 @@ impl Core {
         )
     }
 
-    /// Whether a node is this one, or a member that is alive or suspect.
-    pub fn is_present(&self, node: MemberId, now: Time) -> bool {
+    /// Whether `node` is this node, or a member that is alive or suspect: it has neither left nor
+    /// been silent for long enough to count as dead.
+    pub fn is_node_running(&self, node: MemberId, now: Time) -> bool {
         node == self.node.settings.me
             || self
                 .members()
                 .get(node)
-                .is_some_and(|member| member.is_present(now))
+                .is_some_and(|member| member.is_alive_or_suspect(now))
     }
 
     /// The nodes that belong to the cluster, as of the last decision.
@@ -1124,14 +1229,14 @@ impl Core {
         self.node.quorum.as_ref()
     }
 
-    /// The VIPs, in the file's order.
+    /// The state of each VIP on this node, in the order of the configuration file.
     pub fn vips(&self) -> &[VipInstance] {
         &self.vips
     }
 
     /// Adapts the configured VIPs for a new guard. Addresses that a reload has added to a VIP, and
     /// that are still acquired separately, become a VIP of their own at the end of the list.
-    pub fn guard_vips(&self, mut vips: Vec<GuardVip>) -> Vec<GuardVip> {
+    pub fn vips_for_new_guard(&self, mut vips: Vec<GuardVip>) -> Vec<GuardVip> {
         let mut additions = Vec::new();
         for vip in &mut vips {
             let added = self
@@ -1145,7 +1250,7 @@ impl Core {
                 .subnets
                 .extract_if(.., |(address, _)| added.contains(address));
             additions.push(GuardVip {
-                id: vip.id.counterpart(),
+                id: vip.id.id_for_added_addresses(),
                 addresses: added.to_vec(),
                 subnets: subnets.collect(),
                 inherited: Inherited::default(),
@@ -1171,7 +1276,7 @@ impl Core {
         self.node.services.check_result(id)
     }
 
-    /// The services, in the file's order.
+    /// The state of each service on this node, in the order of the configuration file.
     pub fn services(&self) -> &[Service] {
         &self.node.services.list
     }
@@ -1180,7 +1285,7 @@ impl Core {
     pub fn pools(&self) -> Pools {
         let services = self.node.configured_services();
         services
-            .map(|(settings, service)| (settings.id, service.pool(settings)))
+            .map(|(settings, service)| (settings.id, service.build_pool(settings)))
             .collect()
     }
 
@@ -1188,17 +1293,18 @@ impl Core {
     pub fn pool(&self, id: ServiceId) -> Option<Pool> {
         let mut services = self.node.configured_services();
         let (settings, service) = services.find(|(settings, _)| settings.id == id)?;
-        Some(service.pool(settings))
+        Some(service.build_pool(settings))
     }
 
-    /// This node's shares of the backends' limits, for its running daemon and its old ones together.
+    /// This node's share of each backend's cluster-wide `max_connections`. A share covers the
+    /// running daemon and the old daemons that still serve connections after an upgrade.
     pub fn backend_shares(&self) -> &BackendShares {
         &self.limits.shares
     }
 
     /// How much of a backend's limit the cluster uses; `None` if the backend has no limit.
     pub fn limit_use(&self, backend: BackendId) -> Option<LimitUse> {
-        self.limits.use_of(self.backend(backend)?.1)
+        self.limits.usage_of(self.backend(backend)?.1)
     }
 
     /// The service with this id.
@@ -1211,40 +1317,44 @@ impl Core {
         self.node.services.backend(id)
     }
 
-    /// The operator overrides.
+    /// The overrides that operators have set on any node, such as the drain of a backend or the
+    /// move of a VIP.
     pub fn overrides(&self) -> &Overrides {
         &self.node.overrides
     }
 
-    /// Whether this node's file has the backend or VIP of an override, or its roster the node.
-    pub fn has_target(&self, target: &OverrideTarget) -> bool {
-        orphaned_overrides::has_target(&self.node, &self.vips, target)
+    /// Whether this node knows the target of an operator override: a backend or VIP in its
+    /// configuration, or a node in its roster of the cluster's nodes.
+    pub fn has_override_target(&self, target: &OverrideTarget) -> bool {
+        orphaned_overrides::is_target_known(&self.node, &self.vips, target)
     }
 
-    /// The stamps of the overrides in force whose target this node doesn't have.
+    /// The stamps (unique ids) of the operator overrides in force whose backend, VIP or node is
+    /// unknown to this node. An override ends when that is so on all running nodes.
     pub fn orphaned_overrides(&self) -> BTreeSet<Stamp> {
         self.orphans.stamps().collect()
     }
 
-    /// A counter that increases whenever the plan of the path checks or the values in gossip may
-    /// have changed. It misses only changes that come with time alone, such as a silent member that
-    /// counts as dead.
+    /// A counter that increases whenever the state from which path checks are planned, or which
+    /// gossip publishes, may have changed. It misses only changes that come with time alone, such
+    /// as a silent member that counts as dead.
     pub fn revision(&self) -> u64 {
         self.effects.revision + self.members().revision()
     }
 
-    /// The number of decisions about VIPs so far. While it stays the same, no VIP has got another
-    /// holder.
-    pub fn vip_decisions(&self) -> u64 {
+    /// How often the core has run the decision for a VIP so far, summed over all VIPs. While the
+    /// number stays the same, no VIP has got another holder.
+    pub fn vip_decision_count(&self) -> u64 {
         self.agenda.decisions
     }
 
     /// The time between two advertisements of a holder.
-    pub fn interval(&self) -> Duration {
+    pub fn advertisement_interval(&self) -> Duration {
         self.node.timing.interval
     }
 
-    /// How long holds, leases and the fence last.
+    /// The advertisement interval and `hang_timeout`, from which the other timeouts follow: how
+    /// long a hold of a VIP, the lifetime of an address and the fence last without a renewal.
     pub fn timing(&self) -> Timing {
         self.node.timing
     }

@@ -1,5 +1,6 @@
-//! When the commands of `notify` run. They can move an address at a provider or start a program, so
-//! the last run has to be the one for the present state, and has to succeed.
+//! The schedule of the `notify` commands, which run when a VIP changes its state. They can move an
+//! address at a provider or start a program, so the last run has to be the one for the present
+//! state, and has to succeed.
 //!
 //! | reason | the commands run |
 //! |---|---|
@@ -34,32 +35,37 @@ const FIRST_RESULTS: Duration = Duration::from_secs(2);
 /// node isn't ready.
 const LONGEST_START: Duration = Duration::from_secs(10);
 
-/// The runs of `notify` for all VIPs that have such commands.
+/// The state of the `notify` commands of each VIP that has any: whether they are running, and when
+/// they have to run again.
 #[derive(Debug, Default)]
 pub struct Schedule(BTreeMap<VipId, Runs>);
 
 /// A run of a VIP's `notify` commands that is due although the VIP's state has not changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repetition {
-    /// The arguments for the commands: a transition from the present state to itself.
+    /// The arguments for the `notify` commands: a transition of the VIP from its present state to
+    /// the same state.
     pub transition: Transition,
-    /// Only the commands that have failed need to run.
+    /// This run is a retry after a failure, so only the `notify` commands that have failed need to
+    /// run.
     pub is_after_failure: bool,
 }
 
 #[derive(Debug, Default)]
 struct Runs {
-    /// The time of the transition whose commands still run.
+    /// The time of the VIP's transition whose `notify` commands still run. `None` if none run.
     running: Option<Time>,
-    /// The cause that was passed to the latest run of the commands.
+    /// The cause of the transition that was passed to the latest run of the `notify` commands.
     cause: Option<Cause>,
-    /// When the commands run for FAULT, if the VIP stays in `Initialize` after the node's start.
+    /// When the `notify` commands run for the state FAULT, if the VIP stays in `Initialize` after
+    /// the node's start.
     fault_at: Option<Time>,
     after_failure: Retry,
     for_path: Retry,
     after_conflict: Option<Time>,
-    /// The highest term of the VIP that this node knows of. If a member advertises a higher one,
-    /// another node has held the VIP, even if that hold is over.
+    /// The highest term (number of a hold) of the VIP that this node has seen. If a member
+    /// advertises a higher one, another node has held the VIP, even if that hold is over. The
+    /// holder then runs its `notify` commands again.
     term: u32,
 }
 
@@ -71,14 +77,15 @@ struct Retry {
 }
 
 impl Retry {
-    fn postpone(&mut self, (first, longest): (Duration, Duration), now: Time) {
+    fn schedule_with_backoff(&mut self, (first, longest): (Duration, Duration), now: Time) {
         self.pause = (self.pause * 2).clamp(first, longest);
         self.due_at = Some(now + self.pause);
     }
 }
 
 impl Schedule {
-    /// Records that the commands for a transition have begun.
+    /// Records that the `notify` commands for a VIP's transition have begun. That cancels all
+    /// planned repetitions for the VIP.
     pub fn record_transition(&mut self, transition: &Transition) {
         let Transition {
             vip,
@@ -98,8 +105,8 @@ impl Schedule {
         );
     }
 
-    /// Records that the commands for a transition have ended. Returns `false` if a later run has
-    /// replaced them.
+    /// Records that the `notify` commands for a transition have ended, and schedules a retry if
+    /// they have failed. Returns `false`, and changes nothing, if a later run has replaced them.
     pub fn record_result(&mut self, transition: &Transition, has_failed: bool, now: Time) -> bool {
         let is_latest = |runs: &&mut Runs| {
             (runs.running, runs.cause) == (Some(transition.at), Some(transition.cause))
@@ -109,7 +116,8 @@ impl Schedule {
         };
         runs.running = None;
         if has_failed {
-            runs.after_failure.postpone(FAILURE_PAUSES, now);
+            runs.after_failure
+                .schedule_with_backoff(FAILURE_PAUSES, now);
         } else {
             runs.after_failure = Retry::default();
         }
@@ -117,15 +125,15 @@ impl Schedule {
     }
 
     /// Records a split brain: a member advertises that it holds a VIP that this node holds, too.
-    /// The commands will run again afterwards.
+    /// The VIP's `notify` commands will run again afterwards.
     pub fn record_conflict(&mut self, vip: VipId, now: Time) {
         if let Some(runs) = self.0.get_mut(&vip) {
             runs.after_conflict = Some(now + AFTER_CONFLICT);
         }
     }
 
-    /// Lets failed commands run again at once, because a reload may have corrected them.
-    pub fn retry_now(&mut self, now: Time) {
+    /// Lets failed `notify` commands run again at once, because a reload may have corrected them.
+    pub fn retry_failed_commands_now(&mut self, now: Time) {
         for runs in self
             .0
             .values_mut()
@@ -138,14 +146,14 @@ impl Schedule {
         }
     }
 
-    /// Whether commands still run.
-    pub fn is_running(&self) -> bool {
+    /// Whether the `notify` commands of any VIP still run.
+    pub fn has_running_commands(&self) -> bool {
         self.0.values().any(|runs| runs.running.is_some())
     }
 
-    /// The VIPs whose commands still have to run, each with the cause for that run. An upgrade
-    /// passes them to the new daemon.
-    pub fn owed(&self) -> impl Iterator<Item = (VipId, Cause)> {
+    /// The VIPs whose `notify` commands still have to run, each with the cause for that run. An
+    /// upgrade passes them to the new daemon.
+    pub fn pending_runs(&self) -> impl Iterator<Item = (VipId, Cause)> {
         let is_owed = |runs: &Runs| {
             runs.fault_at
                 .or(runs.after_failure.due_at)
@@ -156,8 +164,9 @@ impl Schedule {
         owed.map(|(vip, runs)| (*vip, runs.cause.unwrap_or(Cause::Ineligible)))
     }
 
-    /// Continues the work of an old daemon, which has run all commands except the
-    /// [`owed`](Self::owed) ones.
+    /// Initializes the schedule in the new daemon of an upgrade. The old daemon has run all
+    /// `notify` commands except those of the VIPs in `owed`, its
+    /// [`pending_runs`](Self::pending_runs). These become due at once.
     pub fn restore(&mut self, owed: &BTreeMap<VipId, Cause>, core: &Core, now: Time) {
         for vip in core.vips() {
             let cause = owed.get(&vip.id()).copied();
@@ -179,7 +188,7 @@ impl Schedule {
     }
 
     /// Returns the runs of `notify` that are due without a transition, and counts them as begun.
-    pub fn take_due(&mut self, core: &Core, now: Time) -> Vec<Repetition> {
+    pub fn take_due_repetitions(&mut self, core: &Core, now: Time) -> Vec<Repetition> {
         let notifies = |vip: &VipInstance| vip.has_notify() && !core.node.settings.witness;
         self.0
             .retain(|id, runs| runs.running.is_some() || core.vip(*id).is_some_and(notifies));
@@ -196,14 +205,19 @@ impl Schedule {
                 self.0
                     .entry(vip.id())
                     .or_insert_with(first)
-                    .take_due(vip, core, now)
+                    .take_due_repetition(vip, core, now)
             });
         due.collect()
     }
 }
 
 impl Runs {
-    fn take_due(&mut self, vip: &VipInstance, core: &Core, now: Time) -> Option<Repetition> {
+    fn take_due_repetition(
+        &mut self,
+        vip: &VipInstance,
+        core: &Core,
+        now: Time,
+    ) -> Option<Repetition> {
         let id = vip.id();
         let state = vip.state();
         let first_results_at = core.is_ready().then_some(now + FIRST_RESULTS);
@@ -234,7 +248,7 @@ impl Runs {
         } else if take(&mut self.after_failure.due_at) {
             (self.cause.unwrap_or(Cause::Ready), true)
         } else if self.after_failure.due_at.is_none() && take(&mut self.for_path.due_at) {
-            self.for_path.postpone(PATH_PAUSES, now);
+            self.for_path.schedule_with_backoff(PATH_PAUSES, now);
             (Cause::PathFailed, false)
         } else {
             return None;

@@ -15,7 +15,8 @@ use crate::model::timing::{GUARD_ANSWER, HOLD_WITHOUT_GUARD};
 use crate::model::{Cause, Time, VipId};
 use crate::vip::VipInstance;
 
-/// A new guard has at least this time for its first report.
+/// The least time that a newly started guard process gets for its first report before it counts as
+/// hung.
 const START_TIMEOUT: Duration = Duration::from_millis(900);
 /// The time between two attempts to start a guard.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,8 +24,8 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// for the reply are together shorter than the rest of an address's lifetime. So a hung guard is
 /// replaced before a draining VIP loses its addresses.
 const IDLE_TIME: Duration = Duration::from_millis(800);
-/// An idle guard has at least this time to send a heartbeat. That can be generous, because no
-/// client waits for it.
+/// The least time that a guard without pending orders gets to answer a request for a heartbeat. The
+/// timeout can be generous, because no client waits for the answer.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What the daemon has to do with its guard process.
@@ -36,12 +37,13 @@ pub enum SupervisorAction {
     KillHung,
     /// Kill the guard, because it has an old configuration.
     KillOutdated,
-    /// Start a guard that inherits the state of these VIPs. If that fails, the guard counts as
-    /// [lost](Supervisor::lose).
+    /// Start a guard process that inherits the state of these VIPs. If that fails, the caller
+    /// records the guard as [lost](Supervisor::record_guard_lost).
     Start(BTreeMap<VipId, Inherited>),
 }
 
-/// The state of the guard, and of the VIPs according to its reports.
+/// The daemon's watchdog for its guard, the privileged process that adds and removes addresses. It
+/// tracks whether the guard runs and answers, and which VIPs the guard has reported as held.
 #[derive(Debug, Clone, Default)]
 pub struct Supervisor {
     state: State,
@@ -50,7 +52,8 @@ pub struct Supervisor {
     answer_timeout: Duration,
     /// When the guard counts as hung, unless it sends a report before.
     answer_due: Option<Time>,
-    /// Orders that need an answer are recorded, but not sent yet.
+    /// Orders that the guard has to answer are queued, but not sent yet. The timeout for the answer
+    /// starts when they are sent.
     has_unsent_orders: bool,
     idle: Idle,
     /// When the latest guard was started, if it replaced one that had died or hung; otherwise
@@ -58,14 +61,14 @@ pub struct Supervisor {
     restarted_at: Option<Time>,
     /// The configuration has changed since the latest guard was started.
     is_outdated: bool,
-    /// The VIPs whose addresses the kernel has.
+    /// The VIPs whose addresses the guard has reported as held, and not yet as released or lost.
     present: BTreeSet<VipId>,
 }
 
 /// The state of the heartbeat check for a guard that has no orders to reply to.
 #[derive(Debug, Default, Clone, Copy)]
 enum Idle {
-    /// A report has just arrived.
+    /// A report of the guard has just arrived.
     #[default]
     Reported,
     SilentSince(Time),
@@ -84,7 +87,8 @@ enum State {
         restart_at: Time,
         holds_end_at: Option<Time>,
     },
-    /// The guard has not reported its start yet.
+    /// A new guard process has not reported its start yet. It takes over the holds of the
+    /// `inherited` VIPs from the previous guard.
     Starting { inherited: BTreeSet<VipId> },
 }
 
@@ -97,8 +101,9 @@ impl Supervisor {
         }
     }
 
-    /// Records an order for the guard. Orders to a guard that is lost are dropped: the core repeats
-    /// what matters.
+    /// Records that an order for the guard is queued, so that sending it starts the timeout for the
+    /// answer, if it needs one. An order is ignored while no guard runs: the core repeats those
+    /// that are still needed.
     pub fn record_order(&mut self, order: &VipOrder, now: Time) {
         match (&mut self.state, order) {
             // A VIP is released while no guard runs. The beacons for the other VIPs keep its fence
@@ -124,20 +129,23 @@ impl Supervisor {
             self.idle = Idle::AskedAt(now);
         }
         if std::mem::take(&mut self.has_unsent_orders) {
-            self.answer_due.get_or_insert(now + self.timeout());
+            self.answer_due
+                .get_or_insert(now + self.current_answer_timeout());
         }
     }
 
     /// Gives the guard more time for its answer: the daemon has paused, and so the guard may have
     /// paused, too.
     pub fn extend_answer_time(&mut self, now: Time) {
-        self.answer_due = self.answer_due.map(|due| due.max(now + self.timeout()));
+        self.answer_due = self
+            .answer_due
+            .map(|due| due.max(now + self.current_answer_timeout()));
         if let Idle::AskedAt(at) = &mut self.idle {
             *at = now;
         }
     }
 
-    fn timeout(&self) -> Duration {
+    fn current_answer_timeout(&self) -> Duration {
         match self.state {
             // A starting guard gets more time. If it is slow because the machine is busy, its
             // replacement would be no faster.
@@ -158,7 +166,7 @@ impl Supervisor {
                 .handle_vip_report(*vip, report.clone(), core)
                 .into_iter()
                 .collect(),
-            Report::Started => self.handle_start(core),
+            Report::Started => self.handle_guard_started(core),
             Report::Connections(list) => vec![Input::ConnectionsListed(list.clone())],
             Report::FenceInstalled => vec![Input::FenceInstalled],
             Report::Rejected(Part::Ring, reason) => vec![Input::RingRefused(reason.is_some())],
@@ -167,7 +175,7 @@ impl Supervisor {
     }
 
     fn handle_vip_report(&mut self, vip: VipId, report: VipReport, core: &Core) -> Option<Input> {
-        if let Some(own) = core.vip(vip.counterpart()) {
+        if let Some(own) = core.vip(vip.id_for_added_addresses()) {
             let vip = own.id();
             return Some(Input::Addition { vip, report });
         }
@@ -217,7 +225,7 @@ impl Supervisor {
 
     /// Handles a new guard's report that it has started. It has removed all addresses that it did
     /// not inherit, so those VIPs are reported as lost.
-    fn handle_start(&mut self, core: &Core) -> Vec<Input> {
+    fn handle_guard_started(&mut self, core: &Core) -> Vec<Input> {
         let State::Starting { inherited } = &self.state else {
             return Vec::new();
         };
@@ -236,9 +244,10 @@ impl Supervisor {
         inputs
     }
 
-    /// Records that the guard has ended. The next one starts at once, unless this one was itself a
-    /// replacement that has just started. Then it starts after `RESTART_INTERVAL`.
-    pub fn lose(&mut self, now: Time) {
+    /// Records that the guard process has ended, and schedules the next one. That starts at once,
+    /// unless the lost guard was itself a replacement that had just started. Then it starts after
+    /// `RESTART_INTERVAL`.
+    pub fn record_guard_lost(&mut self, now: Time) {
         let at_once = self
             .restarted_at
             .is_none_or(|at| now.since(at) >= RESTART_INTERVAL);
@@ -250,8 +259,8 @@ impl Supervisor {
         };
     }
 
-    /// Applies a reloaded configuration. `needs_new_guard` is true if the VIPs or the times have
-    /// changed.
+    /// Applies the guard's timeout of a reloaded configuration. `needs_new_guard` is true if the
+    /// VIPs or the timers have changed, so that the running guard has to be replaced.
     pub fn reload(&mut self, core: &Core, needs_new_guard: bool) {
         self.answer_timeout = core.timing().guard_timeout();
         self.is_outdated |= needs_new_guard;
@@ -259,15 +268,15 @@ impl Supervisor {
 
     /// Prepares the first guard of the new daemon after an upgrade. That guard inherits the holds
     /// of the old daemon's guard.
-    pub fn take_over(&mut self, core: &Core, now: Time) {
+    pub fn take_over_after_upgrade(&mut self, core: &Core, now: Time) {
         self.present = core
             .vips()
             .iter()
-            .filter(|vip| vip.hold_until().is_some())
+            .filter(|vip| vip.hold_expires_at().is_some())
             .map(VipInstance::id)
             .collect();
         self.is_outdated = true;
-        self.lose(now);
+        self.record_guard_lost(now);
     }
 
     /// What the daemon has to do with its guard now. The caller has handled all reports that had
@@ -279,12 +288,12 @@ impl Supervisor {
         now: Time,
     ) -> Option<SupervisorAction> {
         self.is_outdated |= std::mem::take(&mut core.needs_new_guard);
-        if self.is_at_rest()
+        if self.is_guard_up_to_date()
             && let Some(quorum) = &mut core.node.quorum
         {
             // The running guard has the current configuration, so it has removed the addresses that
             // a reload has dropped. Their votes can be given back.
-            quorum.return_retired_votes();
+            quorum.give_back_retired_votes();
         }
         if core.node.guard_runs && !matches!(self.state, State::Running) {
             core.record(Input::GuardRuns(false), now);
@@ -306,24 +315,24 @@ impl Supervisor {
                 Some(SupervisorAction::Start(vips))
             }
             _ if self.answer_due.is_some_and(|due| read_at >= due) => {
-                self.lose(now);
+                self.record_guard_lost(now);
                 Some(SupervisorAction::KillHung)
             }
             // Replace an outdated guard only when it runs. One that is starting first has to renew
             // the addresses' lifetimes, or they would expire during a fast series of reloads.
             State::Running if self.is_outdated => {
                 self.restarted_at = None;
-                self.lose(now);
+                self.record_guard_lost(now);
                 Some(SupervisorAction::KillOutdated)
             }
-            State::Running => self.watch_idle(read_at, now),
+            State::Running => self.check_idle_guard(read_at, now),
             State::Missing { .. } | State::Starting { .. } => None,
         }
     }
 
     /// Asks a silent guard for a heartbeat, and has it killed if none comes. This needs no
     /// deadline, because the control loop wakes often enough anyway.
-    fn watch_idle(&mut self, read_at: Time, now: Time) -> Option<SupervisorAction> {
+    fn check_idle_guard(&mut self, read_at: Time, now: Time) -> Option<SupervisorAction> {
         match self.idle {
             Idle::Reported => self.idle = Idle::SilentSince(now),
             Idle::SilentSince(since) if now.since(since) >= IDLE_TIME => {
@@ -331,7 +340,7 @@ impl Supervisor {
                 return Some(SupervisorAction::Ask);
             }
             Idle::AskedAt(at) if read_at.since(at) >= self.answer_timeout.max(IDLE_TIMEOUT) => {
-                self.lose(now);
+                self.record_guard_lost(now);
                 return Some(SupervisorAction::KillHung);
             }
             Idle::SilentSince(_) | Idle::Asking | Idle::AskedAt(_) => {}
@@ -339,7 +348,8 @@ impl Supervisor {
         None
     }
 
-    /// When [`next_action`](Self::next_action) has something to do.
+    /// When [`next_action`](Self::next_action) has to be called at the latest: to start a missing
+    /// guard, or to kill one whose answer is overdue.
     pub fn next_deadline(&self) -> Option<Time> {
         match self.state {
             State::Missing { restart_at, .. } => Some(restart_at),
@@ -348,23 +358,25 @@ impl Supervisor {
     }
 
     /// Whether a guard runs with the current configuration.
-    pub fn is_at_rest(&self) -> bool {
+    pub fn is_guard_up_to_date(&self) -> bool {
         matches!(self.state, State::Running) && !self.is_outdated
     }
 
     /// Whether the latest guard has replaced one that had died or hung.
-    pub fn has_restarted(&self) -> bool {
+    pub fn has_replaced_failed_guard(&self) -> bool {
         self.restarted_at.is_some()
     }
 
-    /// Whether the kernel has the addresses of a VIP.
-    pub fn is_present(&self, vip: VipId) -> bool {
+    /// Whether the guard has reported that it holds the addresses of a VIP, and has not reported
+    /// their release or loss since.
+    pub fn has_addresses_of(&self, vip: VipId) -> bool {
         self.present.contains(&vip)
     }
 }
 
-/// The state that a new guard inherits for each VIP: hold, draining and ring. With `holds_end_at`,
-/// the core first extends its holds to that time, so that they outlast the guard's start.
+/// The state that a new guard process inherits for each VIP: the hold, whether the addresses stay
+/// for draining connections, and the next node to pass packets to. With `holds_end_at`, the core
+/// first extends its holds to that time, so that they outlast the guard's start.
 fn inherited_vips(
     core: &mut Core,
     holds_end_at: Option<Time>,
@@ -374,7 +386,7 @@ fn inherited_vips(
         let held = core
             .vips()
             .iter()
-            .filter(|vip| vip.hold_until().is_some_and(|end| end < until));
+            .filter(|vip| vip.hold_expires_at().is_some_and(|end| end < until));
         let renewals: Vec<Input> = held
             .map(|vip| Input::Held {
                 vip: vip.id(),
@@ -386,7 +398,7 @@ fn inherited_vips(
         }
     }
     let vips = core.vips().iter().map(|vip| {
-        let until = vip.hold_until().filter(|until| now < *until);
+        let until = vip.hold_expires_at().filter(|until| now < *until);
         let hold = until.map(|until| InheritedHold {
             until,
             fence_closes_at: core.node.fence_closes_at,
@@ -398,7 +410,7 @@ fn inherited_vips(
             vip.id(),
             Inherited {
                 hold,
-                is_hidden: vip.is_hidden(),
+                is_hidden: vip.has_hidden_addresses(),
                 ring,
                 peer: vip.ring_view.peer,
                 routed_until,

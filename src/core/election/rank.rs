@@ -10,12 +10,14 @@ use crate::model::{ADDRESS_OWNER, Time, VipAdvertisement, VipId};
 /// Each node advertises its own rank, so all nodes have the same order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
-    /// The node holds the leader of the VIP's group.
+    /// The VIP is in a group, and the node holds the group's first VIP (its leader), which the
+    /// other VIPs follow.
     pub(crate) is_pinned: bool,
     /// The node has priority 255, so its kernel always answers for the address.
     pub(crate) is_owner: bool,
     pub(crate) faults: Reverse<u8>,
-    /// A node whose file is older than that of the last holder ranks lower.
+    /// The node's configuration file is older than that of the VIP's last holder, which lowers its
+    /// rank.
     pub(crate) has_older_file: Reverse<bool>,
     pub(crate) effective_priority: u8,
     /// An operator has moved the VIP to the node.
@@ -26,16 +28,16 @@ pub struct Rank {
 }
 
 impl Rank {
-    pub(crate) fn of(other: &Advertising<'_>) -> Self {
-        Self::advertised(other.vip, other.member.address())
+    pub(crate) fn of_member(other: &Advertising<'_>) -> Self {
+        Self::from_advertisement(other.vip, other.member.address())
     }
 
     /// The rank that the node with this address advertises for a VIP.
-    pub fn advertised(vip: &VipAdvertisement, address: IpAddr) -> Self {
+    pub fn from_advertisement(vip: &VipAdvertisement, address: IpAddr) -> Self {
         Self {
             is_pinned: vip.pinned,
             is_owner: vip.effective_priority == ADDRESS_OWNER,
-            faults: Reverse(vip.fitness.all_faults()),
+            faults: Reverse(vip.fitness.total_fault_count()),
             has_older_file: Reverse(vip.fitness.has_older_file),
             effective_priority: vip.effective_priority,
             is_destination: vip.fitness.is_destination,
@@ -44,8 +46,9 @@ impl Rank {
         }
     }
 
-    /// Compares two ranks without position and address. A holder wins a tie before those count.
-    pub fn compare_merit(self, other: Self) -> Ordering {
+    /// Compares two ranks without the two tie-breakers: the position for `placement = "spread"`,
+    /// and the IP address. A holder wins a tie before these two count.
+    pub fn compare_without_tie_breakers(self, other: Self) -> Ordering {
         let tied = Self {
             position: other.position,
             address: other.address,
@@ -59,10 +62,10 @@ impl Rank {
     }
 
     /// This backup's rank for a comparison with the holder. Fewer faults don't put it ahead of the
-    /// holder if it fails a tracked check that the holder passes (`fails_check`). That check may tell
-    /// the primary database from a replica.
+    /// holder if it fails a tracked check that the holder passes (`fails_check`). That check may
+    /// tell the primary database from a replica.
     #[must_use]
-    pub(crate) fn beside_holder(mut self, holder: Self, fails_check: bool) -> Self {
+    pub(crate) fn for_comparison_with_holder(mut self, holder: Self, fails_check: bool) -> Self {
         if fails_check && self.has_fewer_faults_than(holder) {
             self.faults = holder.faults;
         }
@@ -71,9 +74,13 @@ impl Rank {
 }
 
 /// The other node that holds a VIP and is alive. Of several, the one with the highest rank.
-pub(crate) fn holder(members: &Members, vip: VipId, now: Time) -> Option<Advertising<'_>> {
+pub(crate) fn best_living_holder(
+    members: &Members,
+    vip: VipId,
+    now: Time,
+) -> Option<Advertising<'_>> {
     members
         .holders(vip)
         .filter(|other| other.member.is_alive(now))
-        .max_by_key(Rank::of)
+        .max_by_key(Rank::of_member)
 }

@@ -1,11 +1,13 @@
-//! Whether the interfaces of the VIPs still reach other machines.
+//! The reachability check: whether the interfaces of the VIPs still reach other machines.
 //!
-//! A switch port can be dead although the link is up. The guard therefore asks a machine on each
-//! network at each tick for its address, by ARP or ND. If no packet arrives, it asks all
-//! machines that it knows there in quick succession, and reports after about a second that it
-//! reaches none. The daemon compares this with the other nodes.
+//! A switch port can be dead although the link is up. The guard therefore sends an ARP or ND
+//! request to one machine on each network, twice a second. Each such request with the wait for its
+//! reply is an *attempt*. If no packet arrives, the guard asks all machines that it knows there in
+//! quick succession, and reports after about a second that it reaches none. The daemon compares
+//! this with the other nodes.
 //!
-//! It also asks the gateways on each interface once a second, and reports whether they answer.
+//! The guard also asks the gateways on each interface once a second, and reports whether they
+//! answer.
 //!
 //! The guard learns of machines from ARP packets, from the kernel's neighbour table and routes, and
 //! from other nodes. The cluster's nodes don't count: if two nodes don't reach each other, neither
@@ -21,33 +23,35 @@ use super::protocol::{GuardVip, Report, VipReport};
 use super::vip::GuardedVip;
 use crate::model::{Mac, Time, VipId};
 
-/// The length of a round of the reachability check while no machine has answered and the result is
-/// still open. Otherwise a round lasts from one tick of the guard to the next.
-const QUICK_ROUND: Duration = Duration::from_millis(50);
-/// After this many rounds without a packet, the guard reports that the interface reaches no
-/// machine. With 30 % packet loss, a single machine's answers are missing in so many rounds once in
-/// 800 cases.
-const SILENT_ROUNDS: u32 = 10;
-/// After this many silent rounds, the guard returns from `QUICK_ROUND` to its tick. The daemon has
-/// decided by then whether to give up its VIPs.
-const QUICK_ROUNDS: u32 = 4 * SILENT_ROUNDS;
-/// The machine that the guard asks is replaced by another one after it has been silent for this
-/// many rounds.
-const REPLACEMENT_ROUNDS: u32 = 2;
-/// How often the guard sends an ARP or ND request to a gateway, and how long a reply counts.
+/// How long one attempt to reach a neighbour by ARP or ND lasts while no machine has answered and
+/// the result is still open. Otherwise an attempt lasts until the guard's next periodic wake-up.
+const QUICK_ATTEMPT_TIME: Duration = Duration::from_millis(50);
+/// After this many attempts in a row without an ARP or ND packet from any neighbour, the guard
+/// reports that the interface reaches no machine. With 30 % packet loss, a single machine's answers
+/// are missing in so many attempts once in 800 cases.
+const SILENT_ATTEMPTS: u32 = 10;
+/// After this many unanswered attempts to reach a neighbour, the guard slows down from
+/// `QUICK_ATTEMPT_TIME` to its normal interval. The daemon has decided by then whether to give up
+/// its VIPs.
+const QUICK_ATTEMPTS: u32 = 4 * SILENT_ATTEMPTS;
+/// The neighbour to which the guard sends its regular ARP or ND requests is replaced by another one
+/// after it has been silent for this many attempts.
+const REPLACEMENT_ATTEMPTS: u32 = 2;
+/// How often the guard sends an ARP or ND request to a gateway.
 const GATEWAY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a gateway counts as reachable after its last ARP or ND packet.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(6);
 /// How many machines the guard remembers for each interface.
 const MAX_KNOWN: usize = 16;
 
-/// What the kernel has about the network of an interface with a carrier.
+/// The VIPs, gateways and neighbours of one interface that has a carrier, as read from the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
     /// The guard process's number for the interface.
     pub interface: InterfaceIndex,
     /// The VIPs on the interface.
     pub vips: Vec<VipIndex>,
-    /// The gateways of its routes. `None` until the routes have been read.
+    /// The gateways of the interface's routes. `None` until the routes have been read.
     pub gateways: Option<Vec<IpAddr>>,
     /// The entries of the kernel's neighbour table.
     pub neighbours: Vec<(IpAddr, Option<Mac>)>,
@@ -62,19 +66,20 @@ pub struct ReachabilityWatch {
     nodes: BTreeSet<Mac>,
     /// What was last reported to the daemon about the gateways of each VIP.
     reported_gateways: BTreeMap<VipId, Option<bool>>,
-    round_began_at: Time,
-    /// When the current round ends. `None` if it lasts until the next tick.
-    pub(super) round_ends_at: Option<Time>,
+    attempt_began_at: Time,
+    /// When the current attempt to reach neighbours by ARP or ND ends. `None` if it lasts until the
+    /// guard's next periodic wake-up.
+    pub(super) attempt_ends_at: Option<Time>,
 }
 
 impl ReachabilityWatch {
     /// The MAC addresses of the cluster's other nodes.
-    pub fn nodes(&self) -> &BTreeSet<Mac> {
+    pub fn cluster_node_macs(&self) -> &BTreeSet<Mac> {
         &self.nodes
     }
 
     /// The machines on an interface from which packets have arrived, with their MAC addresses.
-    pub fn machines(
+    pub fn known_neighbours(
         &self,
         interface: InterfaceIndex,
     ) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
@@ -85,26 +90,31 @@ impl ReachabilityWatch {
             .map(|known| (known.address, known.mac))
     }
 
-    pub(super) fn set_nodes(&mut self, nodes: BTreeSet<Mac>, now: Time) {
+    pub(super) fn set_cluster_node_macs(&mut self, nodes: BTreeSet<Mac>, now: Time) {
         for interface in self.interfaces.values_mut() {
-            interface.remove(&nodes);
+            interface.remove_cluster_nodes(&nodes);
         }
         self.nodes = nodes;
-        self.round_ends_at = Some(now);
+        self.attempt_ends_at = Some(now);
     }
 
-    /// Adds a machine that another node reaches to those that the guard asks, and starts the next
-    /// round at once.
-    pub(super) fn try_neighbour(&mut self, interface: InterfaceIndex, address: IpAddr, now: Time) {
+    /// Adds a machine that another node reaches to those that get the guard's ARP or ND requests,
+    /// and starts the next attempt to reach them at once.
+    pub(super) fn add_neighbour_reported_by_peer(
+        &mut self,
+        interface: InterfaceIndex,
+        address: IpAddr,
+        now: Time,
+    ) {
         self.interfaces
             .entry(interface)
             .or_default()
-            .try_neighbour(address);
-        self.round_ends_at = Some(now);
+            .add_neighbour_reported_by_peer(address);
+        self.attempt_ends_at = Some(now);
     }
 
     /// Records an ARP or ND packet from the machine at `address`, which is not a VIP.
-    pub(super) fn record_packet(
+    pub(super) fn record_arp_or_nd_packet(
         &mut self,
         interface: InterfaceIndex,
         address: IpAddr,
@@ -120,14 +130,17 @@ impl ReachabilityWatch {
         }
     }
 
-    /// Makes the end of the round due, as soon as the machines have had time to reply.
-    pub(super) fn tick(&mut self, now: Time) {
-        self.round_ends_at
-            .get_or_insert(now.max(self.round_began_at + QUICK_ROUND));
+    /// Schedules the end of the current attempt to reach neighbours by ARP or ND: now, or as soon
+    /// as they have had time to reply.
+    pub(super) fn schedule_end_of_attempt(&mut self, now: Time) {
+        self.attempt_ends_at
+            .get_or_insert(now.max(self.attempt_began_at + QUICK_ATTEMPT_TIME));
     }
 
-    /// Ends a round. Returns the reports of what has changed, and the requests of the next round.
-    pub(super) fn end_round(
+    /// Ends one attempt to reach the neighbours and gateways of all interfaces by ARP or ND.
+    /// Returns the reports to the daemon about what has changed, and the requests of the next
+    /// attempt.
+    pub(super) fn end_attempt(
         &mut self,
         networks: &[Network],
         vips: &[GuardedVip],
@@ -147,8 +160,9 @@ impl ReachabilityWatch {
             let addresses: Vec<IpAddr> = own().flat_map(|vip| &vip.addresses).copied().collect();
             let gateways = network.gateways.iter().flatten().copied();
             let gateways = gateways.filter(|gateway| !is_vip(gateway));
-            let mut requests = interface.gateways_to_ask(gateways.clone(), &addresses, now);
-            // Use quick rounds until a gateway has answered, because this node may preempt only
+            let mut requests =
+                interface.take_gateways_due_for_request(gateways.clone(), &addresses, now);
+            // Use quick attempts until a gateway has answered, because this node may preempt only
             // after that.
             is_any_unclear |=
                 network.gateways.is_none() || requests.iter().any(|(_, mac)| mac.is_none());
@@ -161,27 +175,27 @@ impl ReachabilityWatch {
                     }
                 }
             }
-            if (1..=SILENT_ROUNDS).contains(&interface.silent) {
+            if (1..=SILENT_ATTEMPTS).contains(&interface.silent) {
                 let neighbours = network.neighbours.iter().copied();
                 for (address, mac) in neighbours.chain(gateways.map(|gateway| (gateway, None))) {
                     let is_node = mac.is_some_and(|mac| self.nodes.contains(&mac));
                     if !is_node && !is_vip(&address) {
-                        interface.suggest(address, mac);
+                        interface.add_unconfirmed_neighbour(address, mac);
                     }
                 }
             }
-            if let Some(Answering(address)) = interface.end_round() {
+            if let Some(Answering(address)) = interface.end_attempt() {
                 actions.extend(own().map(|vip| report(vip, VipReport::Neighbour { address })));
             }
             if interface.silent == 1 {
                 actions.push(GuardAction::ReadRoutes);
             }
-            is_any_unclear |= interface.is_unclear();
-            requests.extend(interface.to_ask());
+            is_any_unclear |= interface.is_undecided();
+            requests.extend(interface.neighbours_to_probe());
             actions.push(GuardAction::Ask(network.interface, requests));
         }
-        self.round_began_at = now;
-        self.round_ends_at = is_any_unclear.then(|| now + QUICK_ROUND);
+        self.attempt_began_at = now;
+        self.attempt_ends_at = is_any_unclear.then(|| now + QUICK_ATTEMPT_TIME);
         actions
     }
 }
@@ -191,11 +205,13 @@ impl ReachabilityWatch {
 struct Reachability {
     /// The known machines. The one from which a packet arrived last comes first.
     known: Vec<Neighbour>,
-    /// The machine that the guard asks in each round, and reports.
+    /// The neighbour that gets the guard's regular ARP or ND requests, and that it reports to the
+    /// daemon as reachable.
     chosen: Option<IpAddr>,
     /// How many probes in a row the chosen neighbour has left unanswered.
     chosen_silent: u32,
-    /// How many rounds of ARP or ND probes in a row no machine on this network has answered.
+    /// In how many attempts in a row no machine on this network has answered the guard's ARP or ND
+    /// requests.
     silent: u32,
     /// The result that was last reported to the daemon.
     reported: Option<Answering>,
@@ -211,7 +227,7 @@ struct Gateway {
 
 impl Gateway {
     /// The gateway's MAC address, if it has answered within the last `time`.
-    fn mac_within(&self, time: Duration, now: Time) -> Option<Mac> {
+    fn mac_if_answered_within(&self, time: Duration, now: Time) -> Option<Mac> {
         self.answer
             .filter(|(at, _)| now.since(*at) < time)
             .map(|(_, mac)| mac)
@@ -228,14 +244,15 @@ struct Neighbour {
     address: IpAddr,
     /// `None` if only the address is known.
     mac: Option<Mac>,
-    /// A packet has arrived from this machine in the current round.
+    /// An ARP or ND packet has arrived from this machine during the current attempt to reach
+    /// neighbours.
     heard: bool,
 }
 
 impl Reachability {
     fn record_packet(&mut self, address: IpAddr, mac: Mac) {
         self.known.retain(|known| known.address != address);
-        self.make_room();
+        self.evict_oldest_neighbour_if_full();
         self.known.insert(
             0,
             Neighbour {
@@ -247,8 +264,8 @@ impl Reachability {
     }
 
     /// Updates the list of gateways to those `present` in the routes, and returns the ones whose
-    /// next request is due. Only gateways of the IP versions of `vips` are kept.
-    fn gateways_to_ask(
+    /// next ARP or ND request is due. Only gateways of the IP versions of `vips` are kept.
+    fn take_gateways_due_for_request(
         &mut self,
         present: impl Iterator<Item = IpAddr>,
         vips: &[IpAddr],
@@ -271,7 +288,10 @@ impl Reachability {
             gateway.due_at = now + GATEWAY_INTERVAL;
             // Ask by broadcast if the gateway has been silent for a while, because its MAC address
             // may have changed.
-            (*address, gateway.mac_within(GATEWAY_TIMEOUT / 3, now))
+            (
+                *address,
+                gateway.mac_if_answered_within(GATEWAY_TIMEOUT / 3, now),
+            )
         };
         due.map(ask).collect()
     }
@@ -288,15 +308,19 @@ impl Reachability {
                 .iter()
                 .filter(|(address, _)| address.is_ipv4() == is_ipv4);
             gateways
-                .map(|(_, gateway)| gateway.mac_within(GATEWAY_TIMEOUT, now).is_some())
+                .map(|(_, gateway)| {
+                    gateway
+                        .mac_if_answered_within(GATEWAY_TIMEOUT, now)
+                        .is_some()
+                })
                 .max()
         });
         answers.min()
     }
 
-    /// If the list of known machines is full, removes the one that has been silent longest, but
-    /// never the chosen one.
-    fn make_room(&mut self) {
+    /// If the list of known neighbours is full, removes the one that has been silent longest, but
+    /// never the one that gets the guard's regular requests.
+    fn evict_oldest_neighbour_if_full(&mut self) {
         if self.known.len() >= MAX_KNOWN {
             let oldest = self
                 .known
@@ -306,8 +330,9 @@ impl Reachability {
         }
     }
 
-    /// Adds a machine that may be on the network.
-    fn suggest(&mut self, address: IpAddr, mac: Option<Mac>) {
+    /// Adds a machine that may be on the network to the known neighbours, unless it is known
+    /// already or the list is full.
+    fn add_unconfirmed_neighbour(&mut self, address: IpAddr, mac: Option<Mac>) {
         if self.known.len() < MAX_KNOWN && self.known.iter().all(|known| known.address != address) {
             self.known.push(Neighbour {
                 address,
@@ -317,14 +342,15 @@ impl Reachability {
         }
     }
 
-    fn try_neighbour(&mut self, address: IpAddr) {
-        self.make_room();
-        self.suggest(address, None);
-        self.silent = self.silent.min(SILENT_ROUNDS);
+    fn add_neighbour_reported_by_peer(&mut self, address: IpAddr) {
+        self.evict_oldest_neighbour_if_full();
+        self.add_unconfirmed_neighbour(address, None);
+        self.silent = self.silent.min(SILENT_ATTEMPTS);
     }
 
-    /// Removes machines that turned out to be nodes of the cluster.
-    fn remove(&mut self, macs: &BTreeSet<Mac>) {
+    /// Removes the neighbours with these MAC addresses, which have turned out to be nodes of the
+    /// cluster.
+    fn remove_cluster_nodes(&mut self, macs: &BTreeSet<Mac>) {
         self.known
             .retain(|known| known.mac.is_none_or(|mac| !macs.contains(&mac)));
         self.chosen = self
@@ -332,8 +358,9 @@ impl Reachability {
             .filter(|chosen| self.known.iter().any(|known| known.address == *chosen));
     }
 
-    /// Ends a round of the reachability check. Returns the result for the daemon if it has changed.
-    fn end_round(&mut self) -> Option<Answering> {
+    /// Ends one attempt to reach this interface's neighbours by ARP or ND. Returns the result for
+    /// the daemon if it has changed.
+    fn end_attempt(&mut self) -> Option<Answering> {
         let heard = |address: Option<IpAddr>| {
             self.known
                 .iter()
@@ -347,7 +374,7 @@ impl Reachability {
         match self.known.iter().find(|neighbour| neighbour.heard) {
             Some(latest) => {
                 self.silent = 0;
-                if self.chosen.is_none() || self.chosen_silent >= REPLACEMENT_ROUNDS {
+                if self.chosen.is_none() || self.chosen_silent >= REPLACEMENT_ATTEMPTS {
                     self.chosen = Some(latest.address);
                     self.chosen_silent = 0;
                 }
@@ -357,22 +384,22 @@ impl Reachability {
         self.known
             .iter_mut()
             .for_each(|neighbour| neighbour.heard = false);
-        if self.silent >= SILENT_ROUNDS {
+        if self.silent >= SILENT_ATTEMPTS {
             self.chosen = None;
         }
         // At the start, the daemon gets no result until all machines had time to answer.
         let is_known =
-            self.chosen.is_some() || self.silent >= SILENT_ROUNDS || self.reported.is_some();
+            self.chosen.is_some() || self.silent >= SILENT_ATTEMPTS || self.reported.is_some();
         let answering = Answering(self.chosen);
         (is_known && self.reported != Some(answering)).then(|| *self.reported.insert(answering))
     }
 
-    /// The machines to ask in the next round, with their MAC addresses if the packet should go to
-    /// them alone.
-    fn to_ask(&self) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
+    /// The neighbours that get an ARP or ND request in the next attempt, each with its MAC address
+    /// if the request should go by unicast.
+    fn neighbours_to_probe(&self) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
         let is_silent = self.silent > 0;
         let chosen = self.chosen;
-        // Ask by broadcast in every second silent round, because a machine's MAC address may have
+        // Ask by broadcast in every second silent attempt, because a machine's MAC address may have
         // changed.
         let by_broadcast = self.silent % 2 == 1;
         self.known
@@ -384,9 +411,10 @@ impl Reachability {
             })
     }
 
-    /// Whether the guard does not know yet if any machine answers.
-    fn is_unclear(&self) -> bool {
-        !self.known.is_empty() && (1..QUICK_ROUNDS).contains(&self.silent)
+    /// Whether the interface's known neighbours have fallen silent only recently, so that the guard
+    /// keeps sending them ARP or ND requests in quick succession.
+    fn is_undecided(&self) -> bool {
+        !self.known.is_empty() && (1..QUICK_ATTEMPTS).contains(&self.silent)
     }
 }
 
@@ -398,20 +426,27 @@ mod tests {
     const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 50));
     const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
 
-    /// Ends a number of rounds in which these machines answer if they are asked. Returns all
+    /// Ends a number of attempts in which these machines answer if they are asked. Returns all
     /// reports.
-    fn rounds(
+    fn run_attempts(
         interface: &mut Reachability,
         count: u32,
         answering: &[IpAddr],
     ) -> Vec<Option<IpAddr>> {
         let mut reports = Vec::new();
         for _ in 0..count {
-            let asked: Vec<IpAddr> = interface.to_ask().map(|(address, _)| address).collect();
+            let asked: Vec<IpAddr> = interface
+                .neighbours_to_probe()
+                .map(|(address, _)| address)
+                .collect();
             for address in asked.iter().filter(|address| answering.contains(address)) {
                 interface.record_packet(*address, MAC);
             }
-            reports.extend(interface.end_round().map(|Answering(neighbour)| neighbour));
+            reports.extend(
+                interface
+                    .end_attempt()
+                    .map(|Answering(neighbour)| neighbour),
+            );
         }
         reports
     }
@@ -420,48 +455,51 @@ mod tests {
     fn an_interface_reaches_a_machine_as_long_as_it_answers() {
         let mut interface = Reachability::default();
         interface.record_packet(CLIENT, MAC);
-        assert_eq!(rounds(&mut interface, 1, &[]), [Some(CLIENT)]);
-        assert_eq!(rounds(&mut interface, 100, &[CLIENT]), []);
-        assert!(!interface.is_unclear());
-        assert_eq!(rounds(&mut interface, SILENT_ROUNDS - 1, &[]), []);
-        assert!(interface.is_unclear());
-        assert_eq!(rounds(&mut interface, 1, &[]), [None]);
-        assert_eq!(rounds(&mut interface, QUICK_ROUNDS, &[]), []);
-        assert!(!interface.is_unclear(), "the rounds slow down");
-        assert_eq!(rounds(&mut interface, 2, &[CLIENT]), [Some(CLIENT)]);
+        assert_eq!(run_attempts(&mut interface, 1, &[]), [Some(CLIENT)]);
+        assert_eq!(run_attempts(&mut interface, 100, &[CLIENT]), []);
+        assert!(!interface.is_undecided());
+        assert_eq!(run_attempts(&mut interface, SILENT_ATTEMPTS - 1, &[]), []);
+        assert!(interface.is_undecided());
+        assert_eq!(run_attempts(&mut interface, 1, &[]), [None]);
+        assert_eq!(run_attempts(&mut interface, QUICK_ATTEMPTS, &[]), []);
+        assert!(!interface.is_undecided(), "the attempts slow down");
+        assert_eq!(run_attempts(&mut interface, 2, &[CLIENT]), [Some(CLIENT)]);
     }
 
     #[test]
     fn when_the_chosen_machine_is_switched_off_another_one_takes_its_place() {
         let mut interface = Reachability::default();
         interface.record_packet(CLIENT, MAC);
-        interface.suggest(GATEWAY, None);
+        interface.add_unconfirmed_neighbour(GATEWAY, None);
         assert_eq!(
-            rounds(&mut interface, 10, &[CLIENT, GATEWAY]),
+            run_attempts(&mut interface, 10, &[CLIENT, GATEWAY]),
             [Some(CLIENT)]
         );
-        assert_eq!(rounds(&mut interface, 10, &[GATEWAY]), [Some(GATEWAY)]);
+        assert_eq!(
+            run_attempts(&mut interface, 10, &[GATEWAY]),
+            [Some(GATEWAY)]
+        );
     }
 
     #[test]
     fn a_machine_that_another_node_reaches_is_asked_at_once() {
         let mut interface = Reachability::default();
         assert_eq!(
-            rounds(&mut interface, QUICK_ROUNDS, &[GATEWAY]),
+            run_attempts(&mut interface, QUICK_ATTEMPTS, &[GATEWAY]),
             [None],
             "it knows no machine"
         );
-        interface.try_neighbour(GATEWAY);
-        assert!(interface.is_unclear());
-        assert_eq!(rounds(&mut interface, 1, &[GATEWAY]), [Some(GATEWAY)]);
+        interface.add_neighbour_reported_by_peer(GATEWAY);
+        assert!(interface.is_undecided());
+        assert_eq!(run_attempts(&mut interface, 1, &[GATEWAY]), [Some(GATEWAY)]);
     }
 
     #[test]
     fn nodes_of_the_cluster_do_not_count() {
         let mut watch = ReachabilityWatch::default();
-        watch.record_packet(InterfaceIndex(0), CLIENT, MAC, Time::ZERO);
-        watch.set_nodes([MAC].into(), Time::ZERO);
-        watch.record_packet(InterfaceIndex(0), GATEWAY, MAC, Time::ZERO);
+        watch.record_arp_or_nd_packet(InterfaceIndex(0), CLIENT, MAC, Time::ZERO);
+        watch.set_cluster_node_macs([MAC].into(), Time::ZERO);
+        watch.record_arp_or_nd_packet(InterfaceIndex(0), GATEWAY, MAC, Time::ZERO);
         assert!(watch.interfaces[&InterfaceIndex(0)].known.is_empty());
     }
 
@@ -469,9 +507,9 @@ mod tests {
     fn a_machine_that_turns_out_to_be_a_node_is_reported_no_longer() {
         let mut interface = Reachability::default();
         interface.record_packet(CLIENT, MAC);
-        assert_eq!(rounds(&mut interface, 1, &[]), [Some(CLIENT)]);
-        interface.remove(&[MAC].into());
-        assert_eq!(rounds(&mut interface, 1, &[]), [None]);
+        assert_eq!(run_attempts(&mut interface, 1, &[]), [Some(CLIENT)]);
+        interface.remove_cluster_nodes(&[MAC].into());
+        assert_eq!(run_attempts(&mut interface, 1, &[]), [None]);
     }
 
     #[test]
@@ -480,16 +518,16 @@ mod tests {
         for host in 0..=255 {
             interface.record_packet(IpAddr::from([192, 0, 2, host]), MAC);
         }
-        interface.try_neighbour(IpAddr::from([198, 51, 100, 1]));
+        interface.add_neighbour_reported_by_peer(IpAddr::from([198, 51, 100, 1]));
         assert_eq!(interface.known.len(), MAX_KNOWN);
         assert_eq!(
-            rounds(&mut interface, 2, &[]).len(),
+            run_attempts(&mut interface, 2, &[]).len(),
             1,
             "it reaches the latest one"
         );
         assert!(
             interface
-                .to_ask()
+                .neighbours_to_probe()
                 .any(|(address, _)| address == IpAddr::from([198, 51, 100, 1]))
         );
     }

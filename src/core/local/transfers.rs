@@ -29,17 +29,19 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct TransferWait {
     /// The latest state of the bulk syncs; `None` without a service that the kernel forwards.
     transfers: Option<Transfers>,
-    /// The members whose bulk sync with this node is incomplete in either direction.
+    /// The addresses of the members whose bulk sync of forwarded connections with this node is
+    /// incomplete in either direction.
     pending: BTreeSet<IpAddr>,
-    /// When this node stops waiting for the `pending` members; `None` if it has stopped.
+    /// When this node stops waiting for the incomplete bulk syncs, unless one makes progress;
+    /// `None` if it doesn't wait.
     ends_at: Option<Time>,
-    /// The `pending` members for which this node has stopped waiting. Progress of other members'
-    /// syncs doesn't make it wait for these again.
+    /// The members whose bulk sync has stalled, so that this node has stopped waiting for it.
+    /// Progress of other members' syncs doesn't make it wait for these again.
     given_up: BTreeSet<IpAddr>,
 }
 
 impl TransferWait {
-    pub(crate) fn record(&mut self, transfers: Option<Transfers>, now: Time) {
+    pub(crate) fn record_sync_state(&mut self, transfers: Option<Transfers>, now: Time) {
         let progress =
             |transfers: &Option<Transfers>| transfers.as_ref().map(|transfers| transfers.progress);
         if progress(&transfers) != progress(&self.transfers) {
@@ -48,7 +50,7 @@ impl TransferWait {
         self.transfers = transfers;
     }
 
-    pub(crate) fn update(&mut self, members: &Members, now: Time) {
+    pub(crate) fn update_pending_members(&mut self, members: &Members, now: Time) {
         let Some(Transfers {
             received,
             confirmed,
@@ -73,20 +75,21 @@ impl TransferWait {
         self.pending = pending;
     }
 
-    /// Whether this node still waits for the forwarded connections of a holder.
-    pub(crate) fn is_receiving(&self, members: &Members, now: Time) -> bool {
+    /// Whether this node still waits for the bulk sync of the kernel-forwarded connections of a
+    /// node that holds a VIP.
+    pub(crate) fn awaits_connections_of_holder(&self, members: &Members, now: Time) -> bool {
         let Some(transfers) = &self.transfers else {
             return false;
         };
         members.alive_or_suspect(now).any(|(_, member)| {
-            let is_holder = member.advertisement().has_vip_in(VipState::Active);
+            let is_holder = member.advertisement().has_vip_in_state(VipState::Active);
             is_holder && self.is_waiting_for(member, &transfers.received)
         })
     }
 
     /// Whether a member still has to confirm that it has received this node's forwarded
     /// connections.
-    pub(crate) fn is_sending_to(&self, member: &Member) -> bool {
+    pub(crate) fn awaits_confirmation_from(&self, member: &Member) -> bool {
         self.transfers
             .as_ref()
             .is_some_and(|transfers| self.is_waiting_for(member, &transfers.confirmed))

@@ -6,30 +6,35 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The number of broadcasts over which loss is measured.
+/// The number of a member's latest advertisements over which packet loss is measured.
 const LONG_WINDOW: u32 = 128;
-/// Loss is also measured over this many latest broadcasts, because it can begin suddenly.
+/// Packet loss is also measured over only this many of a member's latest advertisements, because it
+/// can begin suddenly.
 const SHORT_WINDOW: u32 = 16;
-/// A gap of more than this many broadcasts is an outage, and is not counted as packet loss.
+/// A gap of more than this many advertisements in a member's sequence is an outage, and is not
+/// counted as packet loss.
 const OUTAGE: u64 = 16;
-/// The highest packet loss that is assumed, per mille. The number of probes grows with the loss, so
-/// this limits it.
+/// The highest packet loss that is assumed, per mille. The number of ARP or ND probes before a
+/// takeover grows with the loss, so this limits that number.
 pub(super) const MAX_LOSS: u32 = 500;
 
-/// Which of a member's latest broadcasts have arrived.
+/// A measurement of the packet loss from one member: which of the latest advertisements that it has
+/// sent to all nodes have arrived here.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Losses {
     latest: u64,
-    /// Bit n: the broadcast with number `latest - n` has arrived.
+    /// A bitmap in which bit n is set if the advertisement with sequence number `latest - n` has
+    /// arrived.
     arrived: u128,
     /// How many bits of `arrived` are valid.
     count: u32,
 }
 
 impl Losses {
-    /// Records the arrival of a broadcast, also late or repeated ones.
-    pub(super) fn record(&mut self, number: u64) {
+    /// Records that the member's advertisement with this sequence number has arrived, even if it is
+    /// late or repeated.
+    pub(super) fn record_sequence_number(&mut self, number: u64) {
         if number <= self.latest {
             let behind = self.latest - number;
             if behind < u64::from(LONG_WINDOW) {
@@ -54,29 +59,29 @@ impl Losses {
         }
     }
 
-    /// Whether there were enough broadcasts for a measurement.
-    pub(super) fn is_measured(&self) -> bool {
+    /// Whether the member has sent enough advertisements to measure the packet loss from it.
+    pub(super) fn has_enough_samples(&self) -> bool {
         self.count >= SHORT_WINDOW
     }
 
-    /// The loss in one direction, per mille.
+    /// The packet loss from the member to this node, per mille.
     pub(super) fn per_mille(&self) -> u32 {
-        if self.is_measured() && self.arrived.trailing_ones() >= self.count {
+        if self.has_enough_samples() && self.arrived.trailing_ones() >= self.count {
             // Nothing was lost. This is the usual case, so skip the divisions.
             return 0;
         }
-        if self.is_measured() {
-            self.lost(SHORT_WINDOW) * 1000 / SHORT_WINDOW
+        if self.has_enough_samples() {
+            self.count_lost_among_latest(SHORT_WINDOW) * 1000 / SHORT_WINDOW
         } else {
             // There are too few broadcasts for a measurement, and a few that have arrived don't
             // prove that all do. So estimate the loss with Laplace's rule of succession.
-            (self.lost(self.count) + 1) * 1000 / (self.count + 2)
+            (self.count_lost_among_latest(self.count) + 1) * 1000 / (self.count + 2)
         }
-        .max(self.lost(LONG_WINDOW) * 1000 / self.count.max(SHORT_WINDOW))
+        .max(self.count_lost_among_latest(LONG_WINDOW) * 1000 / self.count.max(SHORT_WINDOW))
     }
 
-    /// How many of the latest broadcasts were lost.
-    fn lost(&self, latest: u32) -> u32 {
+    /// How many of the member's `latest` most recent advertisements have not arrived.
+    fn count_lost_among_latest(&self, latest: u32) -> u32 {
         let count = self.count.min(latest);
         let mask = if count == LONG_WINDOW {
             u128::MAX
@@ -93,7 +98,7 @@ mod tests {
 
     fn measured_loss(numbers: impl Iterator<Item = u64>) -> u32 {
         let mut losses = Losses::default();
-        numbers.for_each(|number| losses.record(number));
+        numbers.for_each(|number| losses.record_sequence_number(number));
         losses.per_mille()
     }
 

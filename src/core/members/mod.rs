@@ -13,8 +13,8 @@
 //! ```
 //!
 //! A member is dead after four intervals at the earliest. An election waits no longer than that for
-//! it, even with a long `hang_timeout`: only a [responsive](Member::is_responsive) member has a
-//! slot.
+//! a silent member, even with a long `hang_timeout`: only a [responsive](Member::is_responsive)
+//! member gets its turn to claim a VIP.
 //!
 //! With its next advertisement a member is `Alive` again. The guard resigns if the daemon is dead,
 //! hangs or can't reach the network.
@@ -40,18 +40,21 @@ use crate::model::{
     VipAdvertisement, VipId, VipState, Voters,
 };
 
-/// A member is suspect after this many half intervals of silence.
+/// A member's failure is suspected after it has been silent for this many halves of its
+/// advertisement interval.
 const SUSPECT_HALF_INTERVALS: u32 = 3;
 /// A member that has been silent for this many intervals is not responsive: elections no longer
 /// wait for it.
 pub(crate) const RESPONSIVE_INTERVALS: u32 = 4;
-/// A member that was silent for this many intervals is treated as returning: it may not know yet
-/// that it was replaced.
+/// A member that advertises again after this many intervals of silence is treated as returning: it
+/// may not have learned yet that another node has taken over its VIPs.
 const RETURNING_INTERVALS: u32 = 5;
-/// A node misses another one after this many intervals of silence. The distance to
-/// [`RESPONSIVE_INTERVALS`] lets all nodes agree about a node that has died.
+/// When two nodes compare which members they receive, a member counts as not received after this
+/// many advertisement intervals of silence. The distance to [`RESPONSIVE_INTERVALS`] keeps them
+/// from disagreeing about a member that has just died.
 const MISSED_INTERVALS: u32 = RESPONSIVE_INTERVALS + 2;
-/// A direction counts as blocked when this many advertisements in a row are missing.
+/// The network path from one node to another counts as blocked when this many advertisements in a
+/// row are missing.
 pub const BLOCKED_INTERVALS: u32 = 10;
 /// Packet loss is measured on the members seen within this time.
 const LOSS_WINDOW: Duration = Duration::from_secs(10);
@@ -67,7 +70,7 @@ const DEAD_EXPIRY: Duration = Duration::from_secs(600);
 pub struct Advertising<'a> {
     /// The member's id.
     pub id: MemberId,
-    /// The member.
+    /// This node's record of the member.
     pub member: &'a Member,
     /// The VIP's entry in the member's newest advertisement.
     pub vip: &'a VipAdvertisement,
@@ -99,21 +102,22 @@ struct VipSummary {
     highest_term: u32,
     /// The indices in `Members::list` of the members that advertise the VIP as active.
     active: Vec<usize>,
-    /// A member advertises that it is in the VIP's ring. A holder does so only with `active =
-    /// "all"`.
+    /// A member advertises that it is in the VIP's ring, the chain of nodes that have connections
+    /// of the VIP. A holder does so only with `active = "all"`.
     has_ring: bool,
     /// A member reaches a machine on the VIP's network.
     has_neighbour: bool,
-    /// A member's path checks through the VIP succeed.
+    /// A member's path checks (test connections to the VIP's service ports) succeed.
     has_working_path: bool,
-    /// A member's path checks through the VIP fail.
+    /// A member's path checks (test connections to the VIP's service ports) fail.
     has_failed_path: bool,
-    /// A member knows that such a check has passed at some time.
+    /// A member reports that a path check (a test connection to a service port of the VIP) has
+    /// passed at some time.
     has_answered: bool,
 }
 
 impl VipSummary {
-    fn add(&mut self, position: usize, vip: &VipAdvertisement) {
+    fn add_member_entry(&mut self, position: usize, vip: &VipAdvertisement) {
         self.highest_term = self.highest_term.max(vip.term);
         if vip.state == VipState::Active {
             self.active.push(position);
@@ -126,32 +130,35 @@ impl VipSummary {
     }
 }
 
-/// One other node.
+/// Another node of the cluster: its newest advertisement, and when this node last received one.
 #[derive(Debug, Clone)]
 pub struct Member {
     address: IpAddr,
     incarnation: Incarnation,
     /// When the member's latest advertisement or a repetition of it last arrived.
     last_seen_at: Time,
-    /// When the member becomes suspect and unresponsive if it stays silent. Both follow from
-    /// `last_seen_at`, and are stored because every decision reads them for each member.
+    /// When the member's failure is suspected if it stays silent. Like `unresponsive_at`, this
+    /// follows from `last_seen_at`, and is stored because every decision reads it for each member.
     suspect_at: Time,
     unresponsive_at: Time,
-    /// The newest advertisement, and when it arrived.
+    /// The member's newest advertisement.
     advertisement: Advertisement,
     advertised_at: Time,
     /// When the member's last regular unicast advertisement arrived, or its daemon's first message.
     unicast_at: Time,
     losses: Losses,
-    /// The nodes that the member had recently received, by its newest advertisement, and that this
-    /// node didn't have as members then. The list can include this node itself.
+    /// The nodes that the member's newest advertisement lists as recently received, but that were
+    /// no members here when it arrived. The list can include this node itself.
     unseen_nodes: Vec<MemberId>,
-    /// When that advertisement arrived, one of the two nodes received a member that the other missed.
+    /// When the member's newest advertisement arrived, a third node was received by only one of the
+    /// two: by the member or by this node.
     disagrees: bool,
-    /// The highest term that the member has resigned from, by VIP. An advertisement that arrives
-    /// late may still show that hold, and has to be corrected.
+    /// For each VIP, the highest election term from which the member has resigned. An advertisement
+    /// that arrives late may still show the member as the holder in that term, and has to be
+    /// corrected.
     resigned: BTreeMap<VipId, u32>,
-    /// The member's guard has resigned in its name since the last advertisement.
+    /// Since the member's last advertisement, its guard process has resigned from VIPs on behalf of
+    /// the daemon. So that daemon is dead, hangs or can't reach the network.
     confirmed_dead: bool,
 }
 
@@ -173,7 +180,7 @@ impl Members {
             .as_ref()
             .map_or_else(Losses::default, |member| member.losses);
         if let Some(number) = advertisement.broadcast_sequence {
-            losses.record(number);
+            losses.record_sequence_number(number);
         }
         let unicast_at = match &known {
             Some(member) if advertisement.broadcast_sequence.is_none() => member.unicast_at,
@@ -206,11 +213,11 @@ impl Members {
             // kernel can still answer for the VIP, so keep the earlier address.
             if vip.mac == Mac::default() {
                 vip.mac = self
-                    .advertised(id, vip.vip)
+                    .advertised_vip_entry(id, vip.vip)
                     .map_or(vip.mac, |before| before.mac);
             }
         }
-        // Sorted for the binary search in `Member::advertised`.
+        // Sorted for the binary search in `Member::advertised_vip_entry`.
         advertisement.vips.sort_unstable_by_key(|vip| vip.vip);
         let recent = advertisement
             .last_seen
@@ -220,12 +227,16 @@ impl Members {
             .map(|seen| seen.member)
             .filter(|id| self.get(*id).is_none())
             .collect();
-        // Sorted for the binary search in `Advertisement::age_of`.
+        // Sorted for the binary search in `Advertisement::time_since_receipt_from`.
         advertisement
             .last_seen
             .sort_unstable_by_key(|seen| seen.member);
         let disagrees = self.iter().any(|(third, member)| {
-            third != id && member.is_received_by_one(advertisement.age_of(third), now)
+            third != id
+                && member.is_received_by_only_one_of_two(
+                    advertisement.time_since_receipt_from(third),
+                    now,
+                )
         });
         let mut member = Member {
             address,
@@ -247,7 +258,7 @@ impl Members {
         let loads = std::mem::take(&mut member.advertisement.extension.backend_loads);
         let news = self.get_mut(id).map_or(News::Member, |before| {
             before.advertisement.extension.backend_loads.clear();
-            member.news_since(before)
+            member.changes_since(before)
         });
         member.advertisement.extension.backend_loads = loads;
         match self.position(id) {
@@ -255,28 +266,29 @@ impl Members {
             Err(index) => self.list.insert(index, (id, member)),
         }
         match &news {
-            News::Member => self.summarize_all(),
-            News::Vips(vips) => vips.iter().for_each(|vip| self.summarize(*vip)),
+            News::Member => self.rebuild_all_vip_summaries(),
+            News::Vips(vips) => vips.iter().for_each(|vip| self.rebuild_vip_summary(*vip)),
         }
         Some(news)
     }
 
     /// The measurements of packet loss, for the new daemon of an upgrade. Without them it would
-    /// assume a high loss, and need more probes for a takeover than other nodes.
-    pub(crate) fn save_losses(&self) -> BTreeMap<MemberId, Losses> {
+    /// assume a high loss, and need more ARP or ND probes for a takeover than other nodes.
+    pub(crate) fn export_packet_loss_history(&self) -> BTreeMap<MemberId, Losses> {
         self.iter()
             .map(|(id, member)| (id, member.losses))
             .collect()
     }
 
-    pub(crate) fn restore_losses(&mut self, saved: &BTreeMap<MemberId, Losses>) {
+    pub(crate) fn restore_packet_loss_history(&mut self, saved: &BTreeMap<MemberId, Losses>) {
         for (id, member) in &mut self.list {
             member.losses = saved.get(id).copied().unwrap_or(member.losses);
         }
     }
 
-    /// Rebuilds the summaries of all VIPs, after a member was added, changed or removed.
-    fn summarize_all(&mut self) {
+    /// Rebuilds the cache of what all members together advertise about each VIP, after a member was
+    /// added, changed or removed.
+    fn rebuild_all_vip_summaries(&mut self) {
         self.revision += 1;
         self.summaries.clear();
         for (position, (_, member)) in self.list.iter().enumerate() {
@@ -284,20 +296,21 @@ impl Members {
                 self.summaries
                     .entry(vip.vip)
                     .or_default()
-                    .add(position, vip);
+                    .add_member_entry(position, vip);
             }
         }
     }
 
-    /// Rebuilds the summary of one VIP, after a member's entry for it has changed.
-    fn summarize(&mut self, vip: VipId) {
+    /// Rebuilds the cache of what all members together advertise about one VIP, after a member's
+    /// entry for it has changed.
+    fn rebuild_vip_summary(&mut self, vip: VipId) {
         self.revision += 1;
         let mut summary = VipSummary::default();
         for (position, member) in self.values().enumerate() {
             member
-                .advertised(vip)
+                .advertised_vip_entry(vip)
                 .into_iter()
-                .for_each(|vip| summary.add(position, vip));
+                .for_each(|vip| summary.add_member_entry(position, vip));
         }
         self.summaries.insert(vip, summary);
     }
@@ -311,6 +324,7 @@ impl Members {
         let Some(advertised) = member.advertisement.vips.iter_mut().find(|v| v.vip == vip) else {
             return false;
         };
+        // The resignation is late: the member has moved on to a later term since.
         if advertised.term > term {
             return false;
         }
@@ -325,36 +339,41 @@ impl Members {
         true
     }
 
-    /// Whether a member may be in the ring of a VIP, apart from a holder.
-    pub(crate) fn has_ring(&self, vip: VipId) -> bool {
+    /// Whether any member may be in the VIP's ring, the chain of nodes that have connections of the
+    /// VIP. A holder counts only with `active = "all"`.
+    pub(crate) fn has_member_in_ring(&self, vip: VipId) -> bool {
         self.summaries
             .get(&vip)
             .is_some_and(|summary| summary.has_ring)
     }
 
-    /// Whether a member has already resigned from this term of a VIP, or from a later one.
+    /// Whether a member has already announced that it has released a VIP in this election term, or
+    /// in a later one.
     pub fn has_resigned(&self, id: MemberId, vip: VipId, term: u32) -> bool {
         self.get(id)
             .and_then(|member| member.resigned.get(&vip))
             .is_some_and(|last| term <= *last)
     }
 
-    /// Whether a member's newest advertisement was sent after its hold with this term had ended.
-    pub(crate) fn has_advertised_end(&self, id: MemberId, vip: VipId, term: u32) -> bool {
-        self.advertised(id, vip).is_some_and(|theirs| {
+    /// Whether a member's newest advertisement shows that it no longer holds or claims the VIP in
+    /// this election term.
+    pub(crate) fn has_advertised_end_of_term(&self, id: MemberId, vip: VipId, term: u32) -> bool {
+        self.advertised_vip_entry(id, vip).is_some_and(|theirs| {
             let may_hold = theirs.state == VipState::Active || theirs.claims;
             theirs.term > term || theirs.term == term && !may_hold
         })
     }
 
-    /// Frees the memory for a VIP that a reload has removed.
+    /// Removes the stored resignations of all members from a VIP that a reload has removed, to free
+    /// their memory.
     pub(crate) fn forget_resignations(&mut self, vip: VipId) {
         for (_, member) in &mut self.list {
             member.resigned.remove(&vip);
         }
     }
 
-    /// Stores that a member's guard has resigned in its name.
+    /// Marks a member as dead, because its guard process has resigned from VIPs on behalf of the
+    /// daemon.
     pub fn confirm_dead(&mut self, id: MemberId) {
         if let Some(member) = self.get_mut(id) {
             member.confirmed_dead = true;
@@ -362,23 +381,24 @@ impl Members {
         }
     }
 
-    /// Removes the advertisements that are too old, and those of nodes that the roster has lost.
-    /// Returns the ids of these members.
+    /// Removes the dead or departed members whose last advertisement is too old, or that no longer
+    /// belong to the cluster according to `roster`. Returns their ids.
     pub(crate) fn remove_expired(&mut self, roster: &Roster, now: Time) -> Vec<MemberId> {
         let is_expired = |(id, member): &mut (MemberId, Member)| match member.state(now) {
             MemberState::Alive | MemberState::Suspect => false,
             MemberState::Dead => {
                 now.since(member.last_seen_at) > DEAD_EXPIRY
-                    || !roster.get(*id).is_some_and(NodeRecord::is_expected)
+                    || !roster.get(*id).is_some_and(NodeRecord::is_expected_to_run)
             }
             MemberState::Left => {
-                now.since(member.unresponsive_at) > LEFT_EXPIRY || roster.record(*id).is_none()
+                now.since(member.unresponsive_at) > LEFT_EXPIRY
+                    || roster.get_including_forgotten(*id).is_none()
             }
         };
         let removed = self.list.extract_if(.., is_expired);
         let removed: Vec<_> = removed.map(|(id, _)| id).collect();
         if !removed.is_empty() {
-            self.summarize_all();
+            self.rebuild_all_vip_summaries();
         }
         removed
     }
@@ -419,17 +439,18 @@ impl Members {
     /// The members in state `Alive` or `Suspect`, in the order of their ids.
     pub fn alive_or_suspect(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
         self.iter()
-            .filter(move |(_, member)| member.is_present(now))
+            .filter(move |(_, member)| member.is_alive_or_suspect(now))
     }
 
-    /// The [responsive](Member::is_responsive) members, in the order of their ids.
+    /// The [responsive](Member::is_responsive) members, in the order of their ids. These are
+    /// running, and have advertised within four of their intervals.
     pub(crate) fn responsive(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
         self.iter()
             .filter(move |(_, member)| member.is_responsive(now))
     }
 
     /// How many members are candidates for a VIP or hold one, by their last advertisements.
-    pub(crate) fn count_ready(&self) -> usize {
+    pub(crate) fn count_eligible_for_any_vip(&self) -> usize {
         let is_ready = |member: &&Member| {
             member
                 .advertisement
@@ -441,7 +462,7 @@ impl Members {
     }
 
     /// When this node last received each member's advertisement, for its own advertisement.
-    pub fn last_seen(&self, now: Time) -> Vec<LastSeen> {
+    pub fn last_seen_entries(&self, now: Time) -> Vec<LastSeen> {
         self.iter()
             .map(|(id, member)| LastSeen {
                 member: id,
@@ -452,13 +473,16 @@ impl Members {
     }
 
     /// The members whose multicast advertisements arrive, while their unicast ones don't.
-    pub fn only_multicast(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
+    pub fn received_only_by_multicast(
+        &self,
+        now: Time,
+    ) -> impl Iterator<Item = (MemberId, &Member)> {
         self.responsive(now)
-            .filter(|(_, member)| member.lacks_unicast())
+            .filter(|(_, member)| member.is_received_only_by_multicast())
     }
 
     /// All members that advertise a VIP, and what they advertise about it.
-    pub(crate) fn advertising(&self, vip: VipId) -> impl Iterator<Item = Advertising<'_>> {
+    pub(crate) fn advertising_vip(&self, vip: VipId) -> impl Iterator<Item = Advertising<'_>> {
         // Members with the same configuration have the VIP at the same position.
         let mut position = 0;
         self.iter().filter_map(move |(id, member)| {
@@ -483,7 +507,7 @@ impl Members {
         positions.filter_map(move |position| {
             let (id, member) = self.list.get(*position)?;
             // A resignation may have arrived since the advertisement.
-            let vip = member.advertised(vip)?;
+            let vip = member.advertised_vip_entry(vip)?;
             let holder = Advertising {
                 id: *id,
                 member,
@@ -493,8 +517,9 @@ impl Members {
         })
     }
 
-    /// A machine on the VIP's network that an alive holder or candidate reaches.
-    pub(crate) fn neighbour(&self, vip: VipId, now: Time) -> Option<IpAddr> {
+    /// The address of a machine on the VIP's network that another node reaches by ARP or ND. Only
+    /// alive members that hold the VIP or are candidates for it count.
+    pub(crate) fn neighbour_reached_by_any_member(&self, vip: VipId, now: Time) -> Option<IpAddr> {
         self.summaries
             .get(&vip)
             .filter(|summary| summary.has_neighbour)?;
@@ -502,18 +527,25 @@ impl Members {
             .find_map(|other| other.vip.neighbour)
     }
 
-    /// Whether a member knows that a path check through the VIP has passed at some time.
-    pub(crate) fn has_answered(&self, vip: VipId) -> bool {
+    /// Whether any member reports that a path check (a test connection to a service port of the
+    /// VIP) has passed at some time.
+    pub(crate) fn has_path_check_ever_passed(&self, vip: VipId) -> bool {
         self.summaries
             .get(&vip)
             .is_some_and(|summary| summary.has_answered)
     }
 
-    /// The combined result of the members' path checks through a VIP while `holder` has it: `Up` if
-    /// one member's checks succeed, else `Down` if one's fail.
-    pub(crate) fn path_verdict(&self, vip: VipId, holder: Holder, now: Time) -> Verdict {
+    /// The combined result of the members' path checks (test connections to the VIP's service
+    /// ports) while `holder` has the VIP. It is `Up` if any member's checks succeed, else `Down` if
+    /// any member's fail, else `Unknown`.
+    pub(crate) fn combined_path_check_result(
+        &self,
+        vip: VipId,
+        holder: Holder,
+        now: Time,
+    ) -> Verdict {
         let has = |verdict| {
-            self.advertising(vip).any(|other| {
+            self.advertising_vip(vip).any(|other| {
                 (other.vip.path, other.vip.reported_holder) == (verdict, Some(holder))
                     && other.member.is_responsive(now)
             })
@@ -525,11 +557,12 @@ impl Members {
         }
     }
 
-    /// Until when other members vouch for a holder of the VIP other than `me` (R5 of
-    /// `PROTOCOL.md`). Each member reports when it last received the holder, and the report counts
-    /// until the holder would be suspect for that member.
+    /// Until when the reports of other members show that the VIP has a running holder other than
+    /// `me`. Meanwhile this node must not claim the VIP (R5 of `PROTOCOL.md`). Each member reports
+    /// when it last received the holder, and that counts for 1.5 of the holder's advertisement
+    /// intervals.
     pub(crate) fn holder_reported_until(&self, vip: VipId, me: MemberId) -> Option<Time> {
-        let ends = self.advertising(vip).filter_map(|other| {
+        let ends = self.advertising_vip(vip).filter_map(|other| {
             let member = other.member;
             let Holder { member: id, term } = other.vip.reported_holder?;
             let interval = self.get(id).unwrap_or(member).advertisement.interval;
@@ -537,21 +570,25 @@ impl Members {
             if id == me || self.has_resigned(id, vip, term) {
                 return None;
             }
-            Some(seen_at + suspect_after(interval))
+            Some(seen_at + silence_until_suspect(interval))
         });
         ends.max()
     }
 
     /// One member with what it advertises about a VIP.
-    pub(crate) fn advertising_of(&self, id: MemberId, vip: VipId) -> Option<Advertising<'_>> {
+    pub(crate) fn member_with_vip_entry(
+        &self,
+        id: MemberId,
+        vip: VipId,
+    ) -> Option<Advertising<'_>> {
         let member = self.get(id)?;
-        let vip = member.advertised(vip)?;
+        let vip = member.advertised_vip_entry(vip)?;
         Some(Advertising { id, member, vip })
     }
 
     /// What a member's newest advertisement contains about a VIP.
-    pub fn advertised(&self, id: MemberId, vip: VipId) -> Option<&VipAdvertisement> {
-        self.get(id)?.advertised(vip)
+    pub fn advertised_vip_entry(&self, id: MemberId, vip: VipId) -> Option<&VipAdvertisement> {
+        self.get(id)?.advertised_vip_entry(vip)
     }
 
     /// The alive members that hold the VIP or are candidates for it.
@@ -560,29 +597,30 @@ impl Members {
         vip: VipId,
         now: Time,
     ) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip).filter(move |other| {
+        self.advertising_vip(vip).filter(move |other| {
             other.vip.state != VipState::Initialize && other.member.is_alive(now)
         })
     }
 
     /// The members that hold the VIP or are candidates for it, until they count as dead.
     pub(crate) fn eligible(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip).filter(move |other| {
-            other.vip.state != VipState::Initialize && other.member.is_present(now)
+        self.advertising_vip(vip).filter(move |other| {
+            other.vip.state != VipState::Initialize && other.member.is_alive_or_suspect(now)
         })
     }
 
     /// The members that could take the VIP over: responsive, and candidates for it.
     pub fn candidates(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip).filter(move |other| {
+        self.advertising_vip(vip).filter(move |other| {
             other.vip.state == VipState::Backup && other.member.is_responsive(now)
         })
     }
 
-    /// The members that advertise that they are starting, until they count as dead by their
-    /// silence. That includes members whose guards have resigned for them.
+    /// The members that advertise for this VIP that they are starting, until they have been silent
+    /// long enough to count as dead. That includes members whose guard process has resigned on
+    /// their behalf.
     pub(crate) fn starting(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip).filter(move |other| {
+        self.advertising_vip(vip).filter(move |other| {
             other.vip.starting
                 && now < other.member.dead_at()
                 && !other.member.advertisement.leaving
@@ -598,26 +636,27 @@ impl Members {
 
     /// Whether `mac` is the MAC address with which a member answers for the VIP.
     pub fn is_member_mac(&self, vip: VipId, mac: Mac) -> bool {
-        self.advertising(vip).any(|other| other.vip.mac == mac)
+        self.advertising_vip(vip).any(|other| other.vip.mac == mac)
     }
 
     /// Whether `mac` is the MAC address with which a member answers for the VIP, and the member is
     /// not silent.
-    pub fn is_connected_mac(&self, vip: VipId, mac: Mac, now: Time) -> bool {
-        self.advertising(vip)
+    pub fn is_responsive_member_mac(&self, vip: VipId, mac: Mac, now: Time) -> bool {
+        self.advertising_vip(vip)
             .any(|other| other.vip.mac == mac && other.member.is_responsive(now))
     }
 
     /// The alive members that exchange unicast advertisements with `member` in both directions, by
-    /// their latest reports. Votes need that path: beacons don't carry them.
-    pub(crate) fn connected_to(
+    /// their latest reports. Votes need that path, because multicast advertisements don't carry
+    /// them.
+    pub(crate) fn with_two_way_unicast_to(
         &self,
         id: MemberId,
         member: &Member,
         now: Time,
     ) -> impl Iterator<Item = (MemberId, &Member)> {
         let receives = |receiver: &Member, sender_id: MemberId, sender: &Member| {
-            let max_age = suspect_after(sender.advertisement.interval);
+            let max_age = silence_until_suspect(sender.advertisement.interval);
             receiver
                 .advertisement
                 .receives_unicast_from(sender_id, max_age)
@@ -627,10 +666,10 @@ impl Members {
         })
     }
 
-    /// The members that exchange unicast advertisements with this node, `me`: they are alive or
-    /// suspect, and had received it within `time` when they last advertised. Advertisements that
-    /// arrived before `since` don't count.
-    pub(crate) fn receivers_of(
+    /// The alive or suspect members that exchange unicast advertisements with this node, `me`. Each
+    /// had received this node within `time` when it last advertised. Advertisements that arrived
+    /// before `since` don't count.
+    pub(crate) fn exchanging_unicast_with_me(
         &self,
         me: MemberId,
         time: Duration,
@@ -639,7 +678,7 @@ impl Members {
     ) -> impl Iterator<Item = (MemberId, &Member)> {
         self.alive_or_suspect(now).filter(move |(_, member)| {
             member.unicast_at >= since
-                && !member.lacks_unicast()
+                && !member.is_received_only_by_multicast()
                 && member.advertisement.receives_unicast_from(me, time)
         })
     }
@@ -650,7 +689,12 @@ impl Members {
         let recent = self
             .values()
             .filter(|member| now.since(member.last_seen_at) < LOSS_WINDOW);
-        let losses = recent.map(|member| (member.losses.is_measured(), member.losses.per_mille()));
+        let losses = recent.map(|member| {
+            (
+                member.losses.has_enough_samples(),
+                member.losses.per_mille(),
+            )
+        });
         losses
             .max()
             .map_or(MAX_LOSS, |(_, loss)| loss.min(MAX_LOSS))
@@ -665,14 +709,15 @@ impl Members {
             .any(|id| *id != me && self.get(*id).is_none())
     }
 
-    /// Whether there are members, and none of them is responsive.
-    pub fn all_gone(&self, now: Time) -> bool {
+    /// Whether this node has members, and each of them has been silent for four advertisement
+    /// intervals, is known to be dead, or is leaving.
+    pub fn are_all_unresponsive(&self, now: Time) -> bool {
         !self.list.is_empty() && self.values().all(|member| !member.is_responsive(now))
     }
 
     /// Whether all members are dead or have left, and at least one of them fell silent without a
     /// resignation. This node may then be the one that has lost its network.
-    pub fn all_lost(&self, now: Time) -> bool {
+    pub fn are_all_gone_and_any_vanished(&self, now: Time) -> bool {
         let is_lost =
             |member: &Member| member.state(now) == MemberState::Dead && !member.confirmed_dead;
         self.alive_or_suspect(now).next().is_none() && self.values().any(is_lost)
@@ -685,7 +730,8 @@ impl Member {
         &self.advertisement.name
     }
 
-    /// The incarnation of the member's daemon.
+    /// The random number that the member's daemon has drawn at its start. A new number shows a
+    /// restart.
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
@@ -710,18 +756,24 @@ impl Member {
         &self.advertisement
     }
 
-    /// Whether this advertisement of a daemon, or a later one, has arrived already.
-    pub(crate) fn has_advertised(&self, incarnation: Incarnation, sequence: u64) -> bool {
+    /// Whether the advertisement with this sequence number, or a later one, has arrived already
+    /// from the daemon process that `incarnation` identifies.
+    pub(crate) fn has_received_advertisement(
+        &self,
+        incarnation: Incarnation,
+        sequence: u64,
+    ) -> bool {
         self.incarnation == incarnation && sequence <= self.advertisement.sequence
     }
 
-    /// The voters in the member's configuration. Empty if it needs no majority.
+    /// The nodes that may vote according to the member's configuration. Empty unless it has
+    /// `quorum = "majority"`.
     pub fn voters(&self) -> &Voters {
         &self.advertisement.voters
     }
 
     /// What the member's newest advertisement contains about a VIP.
-    pub fn advertised(&self, vip: VipId) -> Option<&VipAdvertisement> {
+    pub fn advertised_vip_entry(&self, vip: VipId) -> Option<&VipAdvertisement> {
         let vips = &self.advertisement.vips;
         vips.binary_search_by_key(&vip, |advertised| advertised.vip)
             .ok()
@@ -730,13 +782,13 @@ impl Member {
 
     /// Whether the member has been silent long enough that another node may have taken over its
     /// VIPs. Call this before its new advertisement is stored.
-    pub fn is_returning(&self, now: Time) -> bool {
+    pub fn is_returning_after_silence(&self, now: Time) -> bool {
         now.since(self.last_seen_at) >= self.advertisement.interval * RETURNING_INTERVALS
     }
 
     /// When the member last received an advertisement from `other`.
     pub fn last_receipt_from(&self, other: MemberId) -> Option<Time> {
-        Some(self.advertised_at - self.advertisement.age_of(other)?)
+        Some(self.advertised_at - self.advertisement.time_since_receipt_from(other)?)
     }
 
     /// Whether the member and this node, `me`, receive each other and the same other nodes.
@@ -744,9 +796,10 @@ impl Member {
         !self.disagrees && self.unseen_nodes == [me]
     }
 
-    /// Whether this node receives the member and another node misses it, or the reverse. `their_age`
-    /// is the time since the other node received it; `None` if it never has.
-    fn is_received_by_one(&self, their_age: Option<Duration>, now: Time) -> bool {
+    /// Whether only one of two nodes, this one and another one, receives this member's
+    /// advertisements. `their_age` is the time since the other node received one; `None` if it
+    /// never has.
+    fn is_received_by_only_one_of_two(&self, their_age: Option<Duration>, now: Time) -> bool {
         let interval = self.advertisement.interval;
         let own_age = now.since(self.last_seen_at);
         let their_age = their_age.unwrap_or(Duration::MAX);
@@ -754,15 +807,16 @@ impl Member {
             && own_age.max(their_age) >= interval * MISSED_INTERVALS
     }
 
-    /// Whether the member's beacons arrive here, while its unicast advertisements don't.
-    fn lacks_unicast(&self) -> bool {
+    /// Whether the member's multicast advertisements arrive here, while its unicast ones don't.
+    fn is_received_only_by_multicast(&self) -> bool {
         let gap = self.last_seen_at.since(self.unicast_at);
         gap > self.advertisement.interval * RESPONSIVE_INTERVALS
     }
 
-    /// Whether neither the member nor this node, `me`, receives only the beacons of the other one.
+    /// Whether unicast works in both directions between the member and this node, `me`: neither of
+    /// them receives only the other one's multicast advertisements.
     pub(crate) fn has_unicast_with(&self, me: MemberId) -> bool {
-        !self.lacks_unicast() && !self.advertisement.lacks_unicast_from(me)
+        !self.is_received_only_by_multicast() && !self.advertisement.lacks_unicast_from(me)
     }
 
     /// When the member becomes suspect if it stays silent.
@@ -772,30 +826,33 @@ impl Member {
 
     fn record_arrival(&mut self, at: Time) {
         self.last_seen_at = self.last_seen_at.max(at);
-        self.suspect_at = self.last_seen_at + suspect_after(self.advertisement.interval);
+        self.suspect_at = self.last_seen_at + silence_until_suspect(self.advertisement.interval);
         self.unresponsive_at =
             self.last_seen_at + self.advertisement.interval * RESPONSIVE_INTERVALS;
     }
 
-    /// Whether the member's guard has resigned in its name since its last advertisement.
+    /// Whether the member's daemon is known to have failed: since its last advertisement, its guard
+    /// process has resigned from VIPs on its behalf.
     pub(crate) fn is_confirmed_dead(&self) -> bool {
         self.confirmed_dead
     }
 
-    /// Whether the member's state is `Alive`.
+    /// Whether the member's state is `Alive`: it is running, and has advertised within one and a
+    /// half of its intervals.
     pub fn is_alive(&self, now: Time) -> bool {
         now < self.suspect_at && self.is_responsive(now)
     }
 
-    /// Whether the member's state is `Alive` or `Suspect`.
-    pub fn is_present(&self, now: Time) -> bool {
+    /// Whether the member's state is `Alive` or `Suspect`: it has not left, and doesn't count as
+    /// dead yet.
+    pub fn is_alive_or_suspect(&self, now: Time) -> bool {
         self.state(now) <= MemberState::Suspect
     }
 
-    /// Whether the member may have open connections: it is present, or it is leaving and still
-    /// advertises. A stopping node does that while its connections drain.
+    /// Whether the member may have open client connections: it is alive or suspect, or it is
+    /// leaving and still advertises. A stopping node does that while its connections drain.
     pub(crate) fn may_have_connections(&self, now: Time) -> bool {
-        self.is_present(now) || self.advertisement.leaving && now < self.unresponsive_at
+        self.is_alive_or_suspect(now) || self.advertisement.leaving && now < self.unresponsive_at
     }
 
     /// Whether the member runs, and has advertised within four of its intervals.
@@ -810,7 +867,7 @@ impl Member {
     }
 
     /// When the member becomes suspect, unresponsive and dead if it stays silent.
-    pub(crate) fn timeouts(&self) -> [Time; 3] {
+    pub(crate) fn silence_deadlines(&self) -> [Time; 3] {
         [self.suspect_at, self.unresponsive_at, self.dead_at()]
     }
 
@@ -829,7 +886,7 @@ impl Member {
         }
     }
 
-    fn news_since(&self, before: &Self) -> News {
+    fn changes_since(&self, before: &Self) -> News {
         let new = &self.advertisement;
         let old = &before.advertisement;
         let [new_tests, old_tests] =
@@ -868,7 +925,8 @@ fn without_ages(vip: &VipAdvertisement) -> VipAdvertisement {
     }
 }
 
-/// The silence after which a member with this advertisement interval is suspect.
-pub fn suspect_after(interval: Duration) -> Duration {
+/// How long a member with this advertisement interval may be silent before its failure is
+/// suspected.
+pub fn silence_until_suspect(interval: Duration) -> Duration {
     interval * SUSPECT_HALF_INTERVALS / 2
 }

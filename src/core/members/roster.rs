@@ -1,5 +1,6 @@
-//! The roster: which nodes belong to the cluster. Recipients, status, spares, scrape targets, metrics
-//! and `reload --cluster` are all derived from it.
+//! The roster: the list of the nodes that belong to the cluster, whether they run or not. The
+//! recipients of advertisements, the status, spare nodes, scrape targets, metrics and
+//! `reload --cluster` are all derived from it.
 //!
 //! | a node that doesn't run | is expected until |
 //! |---|---|
@@ -22,16 +23,21 @@ use serde::{Deserialize, Serialize};
 use super::{Member, MemberState, Members};
 use crate::model::{MemberId, NamedNode, Settings, Time};
 
-/// How long the record of an absent node stays if the file doesn't name it.
+/// How long the record of a node that doesn't run is kept if the configuration file doesn't name
+/// that node.
 const RECORD_EXPIRY: Duration = Duration::from_secs(24 * 3600);
-/// The most records of absent nodes that the file doesn't name. The oldest tombstones go first.
+/// The most records that are kept of nodes that don't run and that the configuration file doesn't
+/// name. The oldest records of nodes that are no longer expected are dropped first.
 const MAX_UNNAMED: usize = 64;
-/// How long an address without a member gets advertisements after a sign of life.
+/// How long this node sends advertisements to an address at which it has no member, after a sign
+/// that a node runs there.
 const CONTACT_EXPIRY: Duration = Duration::from_secs(5);
-/// Twice the size of the largest cluster.
+/// The most addresses that are stored at which a node seems to run that is no member yet. It is
+/// twice the size of the largest cluster.
 const MAX_CONTACTS: usize = 128;
 
-/// The other nodes that the file names now, and those that were heard lately.
+/// The list of the other nodes that belong to the cluster, whether they run or not: those that the
+/// configuration file names, and those that have advertised lately.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {
@@ -39,7 +45,8 @@ pub struct Roster {
     records: BTreeMap<MemberId, NodeRecord>,
     /// The addresses at which a node seems to run that is no member yet, each with its expiry.
     contacts: BTreeMap<IpAddr, Time>,
-    /// Other members' records that the next update merges.
+    /// The records of absent nodes that other members have sent, and that the next `update` merges
+    /// into `records`.
     #[serde(skip)]
     reported: Vec<(MemberId, NodeRecord)>,
     #[serde(skip)]
@@ -49,20 +56,23 @@ pub struct Roster {
     has_changed: bool,
 }
 
-/// One entry of `[cluster.nodes]` or `seeds`.
+/// A node that the configuration file names: one entry of `[cluster.nodes]` or `seeds`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Named {
-    /// The entry in the file.
+    /// The node's name or address, as written in the configuration file.
     pub node: NamedNode,
     /// The entry's address, or the latest DNS result for its host name.
     pub addresses: Vec<IpAddr>,
-    /// A reload has added the entry, and no node has been heard there since.
+    /// A reload has added this entry to the configuration, and no node has advertised from there
+    /// since.
     pub is_new: bool,
-    /// The entry matches neither this node nor a record.
+    /// No known node matches this entry of the configuration, neither this node nor one that has
+    /// advertised.
     is_missing: bool,
 }
 
-/// A node that this one or another member has heard.
+/// The record of a node whose advertisements this node or another member has received. It outlasts
+/// that node's stop or failure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     /// The node's name.
@@ -71,29 +81,32 @@ pub struct NodeRecord {
     pub address: IpAddr,
     /// The address of the node's admin server, if other machines can reach it.
     pub admin: Option<SocketAddr>,
-    /// The file names the node.
+    /// The configuration file names the node, in `[cluster.nodes]` or `seeds`.
     pub is_named: bool,
-    /// `None` while the node runs.
+    /// Since when and why the node doesn't run; `None` while it runs.
     pub absence: Option<Absence>,
     /// When the record of an absent node expires, on the clock of the node that stores it.
     expires_at: Time,
 }
 
-/// Since when and why a node doesn't run. Of two reports about one node, the greater one counts.
+/// Since when and why a node doesn't run. Of two reports about one node, the one that compares as
+/// greater counts, so a later absence replaces an earlier one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Absence {
     /// The time on the absent node's own wall clock in its last advertisement, in milliseconds since
     /// the epoch.
     pub since_unix_ms: u64,
-    /// An operator has removed the node, from the file or with `chinthe forget`.
+    /// An operator has removed the node from the cluster, by editing the configuration file or with
+    /// `chinthe forget`.
     pub is_forgotten: bool,
     /// The node has stopped cleanly.
     pub has_stopped: bool,
 }
 
 impl NodeRecord {
-    /// Whether the node should run.
-    pub fn is_expected(&self) -> bool {
+    /// Whether the node should be running: the configuration file names it, or it has neither
+    /// stopped cleanly nor been removed by an operator.
+    pub fn is_expected_to_run(&self) -> bool {
         self.is_named || !(self.has_stopped() || self.is_forgotten())
     }
 
@@ -111,14 +124,15 @@ impl NodeRecord {
         self.absence.is_some_and(|absence| absence.is_forgotten)
     }
 
-    fn forget(&mut self) {
+    fn mark_forgotten_if_absent(&mut self) {
         if let Some(absence) = &mut self.absence {
             absence.is_forgotten = true;
         }
     }
 
-    /// Whether the record has all that the member's advertisements show.
-    fn is_current(&self, member: &Member, now: Time) -> bool {
+    /// Whether this record is up to date with the member's present state (running, dead or stopped)
+    /// and address.
+    fn matches_member_state(&self, member: &Member, now: Time) -> bool {
         match member.state(now) {
             MemberState::Alive | MemberState::Suspect => {
                 self.absence.is_none() && self.address == member.address()
@@ -130,8 +144,9 @@ impl NodeRecord {
 }
 
 impl Named {
-    /// The name also counts, because DNS can fail, and a node can move to another address.
-    fn matches(&self, name: &str, address: IpAddr) -> bool {
+    /// Whether this entry of the configuration means the node with this name and address. A
+    /// matching name is enough, because DNS can fail, and a node can move to another address.
+    fn matches_name_or_address(&self, name: &str, address: IpAddr) -> bool {
         let has_name = match &self.node {
             NamedNode::Listed { name: listed, .. } => listed == name,
             NamedNode::SeedName(host) => host == name || host.split('.').next() == Some(name),
@@ -140,22 +155,24 @@ impl Named {
         has_name || self.addresses.contains(&address)
     }
 
-    fn is_listed(&self) -> bool {
+    fn is_in_cluster_nodes_table(&self) -> bool {
         matches!(self.node, NamedNode::Listed { .. })
     }
 
-    /// A host name with a loopback address means this node, as in Debian's `/etc/hosts`.
-    fn means_this_node(&self, address: IpAddr) -> bool {
+    /// Whether this entry is a seed's host name, and `address`, to which it resolves, is a loopback
+    /// address. Such a name means this node, as in Debian's `/etc/hosts`.
+    fn is_seed_resolving_to_loopback(&self, address: IpAddr) -> bool {
         matches!(self.node, NamedNode::SeedName(_)) && address.is_loopback()
     }
 }
 
-/// Inputs and their consequences.
+/// The methods that change the list of the cluster's nodes.
 impl Roster {
-    /// The roster of a node that has just started.
+    /// The list of the cluster's nodes at this node's start: only those that the configuration
+    /// names.
     pub(crate) fn new(settings: &Settings, now: Time) -> Self {
         let mut roster = Self::default();
-        roster.reload(settings);
+        roster.reload_configured_nodes(settings);
         for named in &mut roster.named {
             named.is_new = false;
         }
@@ -163,8 +180,9 @@ impl Roster {
         roster
     }
 
-    /// Replaces the entries of the file. An absent node that the file drops or replaces leaves at once.
-    pub(crate) fn reload(&mut self, settings: &Settings) {
+    /// Replaces the nodes that the configuration file names. A node that doesn't run leaves the
+    /// cluster at once if the new file drops or replaces it.
+    pub(crate) fn reload_configured_nodes(&mut self, settings: &Settings) {
         let before = std::mem::take(&mut self.named);
         let is_kept = |old: &&Named| {
             settings
@@ -176,9 +194,9 @@ impl Roster {
         for record in self.records.values_mut().filter(|record| record.is_named) {
             if !kept
                 .iter()
-                .any(|named| named.matches(&record.name, record.address))
+                .any(|named| named.matches_name_or_address(&record.name, record.address))
             {
-                record.forget();
+                record.mark_forgotten_if_absent();
             }
         }
         for node in &settings.named_nodes {
@@ -194,7 +212,7 @@ impl Roster {
     }
 
     /// Stores the DNS result for a seed's host name.
-    pub(crate) fn record_lookup(&mut self, host: &str, addresses: &[IpAddr]) {
+    pub(crate) fn record_seed_dns_result(&mut self, host: &str, addresses: &[IpAddr]) {
         for named in &mut self.named {
             if named.node.is_seed_name(host) {
                 named.addresses = addresses.to_vec();
@@ -203,8 +221,9 @@ impl Roster {
         }
     }
 
-    /// Records a sign of life from an address that has no member.
-    pub(crate) fn record_contact(&mut self, address: IpAddr, now: Time) {
+    /// Records a sign that a node runs at an address that has no member, such as a query from
+    /// there. The address then gets advertisements for `CONTACT_EXPIRY`.
+    pub(crate) fn record_possible_node_at(&mut self, address: IpAddr, now: Time) {
         if self.contacts.len() < MAX_CONTACTS || self.contacts.contains_key(&address) {
             self.contacts.insert(address, now + CONTACT_EXPIRY);
             self.has_changed |= !self.recipients.contains(&address);
@@ -219,7 +238,7 @@ impl Roster {
 
     /// Stores another member's record of an absent node. `wall_clock` is the time `now` in
     /// milliseconds since the epoch.
-    pub(crate) fn record_report(
+    pub(crate) fn record_absence_reported_by_peer(
         &mut self,
         id: MemberId,
         mut record: NodeRecord,
@@ -236,24 +255,27 @@ impl Roster {
         }
     }
 
-    /// Removes an absent node that the file doesn't name.
-    pub(crate) fn forget(&mut self, id: MemberId) {
+    /// Removes a node that doesn't run from the cluster, for `chinthe forget`. Does nothing if the
+    /// configuration file names the node.
+    pub(crate) fn forget_absent_node(&mut self, id: MemberId) {
         if let Some(record) = self.records.get_mut(&id)
             && !record.is_named
         {
-            record.forget();
+            record.mark_forgotten_if_absent();
             self.has_changed = true;
         }
     }
 
-    /// Makes the next update derive everything again.
+    /// Makes the next `update` recalculate the list of nodes and the recipients of advertisements.
     pub(crate) fn mark_changed(&mut self) {
         self.has_changed = true;
     }
 
-    /// Applies the rules of this module. Returns whether the roster has changed.
+    /// Brings the list of the cluster's nodes up to date with the members' states, the
+    /// configuration, other nodes' reports and the expiry times. Returns whether the list has
+    /// changed.
     pub(crate) fn update(&mut self, members: &Members, settings: &Settings, now: Time) -> bool {
-        self.record_members(members, now);
+        self.update_records_from_members(members, now);
         let is_expired = |record: &NodeRecord| {
             record.absence.is_some() && !record.is_named && now >= record.expires_at
         };
@@ -263,23 +285,23 @@ impl Roster {
             return false;
         }
         let records_before = self.records.clone();
-        self.apply_file();
-        self.merge_reports(settings.me);
-        self.remove_replaced(settings.address);
+        self.mark_nodes_named_in_config();
+        self.merge_absences_reported_by_peers(settings.me);
+        self.remove_nodes_with_reused_address(settings.address);
         self.records.retain(|_, record| !is_expired(record));
-        self.remove_surplus();
+        self.remove_absent_nodes_over_limit();
         self.contacts.retain(|_, expires_at| now < *expires_at);
-        self.find_missing(settings);
+        self.mark_unseen_configured_nodes(settings);
         let recipients = self.find_recipients(members, settings.address);
         self.has_changed |= self.records != records_before || self.recipients != recipients;
         self.recipients = recipients;
         std::mem::take(&mut self.has_changed)
     }
 
-    fn record_members(&mut self, members: &Members, now: Time) {
+    fn update_records_from_members(&mut self, members: &Members, now: Time) {
         for (id, member) in members.iter() {
             let known = self.records.get(&id);
-            if known.is_some_and(|record| record.is_current(member, now)) {
+            if known.is_some_and(|record| record.matches_member_state(member, now)) {
                 continue;
             }
             let absence = Absence {
@@ -292,7 +314,7 @@ impl Roster {
                 address: member.address(),
                 admin: known.and_then(|record| record.admin),
                 is_named: known.is_some_and(|record| record.is_named),
-                absence: (!member.is_present(now)).then_some(absence),
+                absence: (!member.is_alive_or_suspect(now)).then_some(absence),
                 expires_at: member.last_seen_at() + RECORD_EXPIRY,
             };
             self.records.insert(id, record);
@@ -300,22 +322,24 @@ impl Roster {
         }
     }
 
-    /// Marks the records that the file names. An absent node also leaves if a seed's host name loses its
-    /// address.
-    fn apply_file(&mut self) {
+    /// Sets `is_named` in the records of the nodes that the configuration file names. A node that
+    /// doesn't run leaves the cluster when it is no longer named, also if a seed's host name has
+    /// lost its address.
+    fn mark_nodes_named_in_config(&mut self) {
         for record in self.records.values_mut() {
             let mut entries = self.named.iter();
-            let is_named = entries.any(|named| named.matches(&record.name, record.address));
+            let is_named =
+                entries.any(|named| named.matches_name_or_address(&record.name, record.address));
             if record.is_named && !is_named {
-                record.forget();
+                record.mark_forgotten_if_absent();
             }
             record.is_named = is_named && !record.is_forgotten();
         }
     }
 
-    fn merge_reports(&mut self, me: MemberId) {
+    fn merge_absences_reported_by_peers(&mut self, me: MemberId) {
         for (id, mut reported) in std::mem::take(&mut self.reported) {
-            let is_named = self.entries_of(&reported).next().is_some();
+            let is_named = self.config_entries_matching(&reported).next().is_some();
             // This node's own file decides about named nodes. Another file neither keeps nor removes one.
             let is_about_other_file = if is_named {
                 reported.is_forgotten()
@@ -332,7 +356,7 @@ impl Roster {
     }
 
     /// Removes each absent node whose address another node has used since.
-    fn remove_replaced(&mut self, own_address: IpAddr) {
+    fn remove_nodes_with_reused_address(&mut self, own_address: IpAddr) {
         let last_use = |record: &NodeRecord| {
             record
                 .absence
@@ -347,36 +371,40 @@ impl Roster {
             .retain(|_, record| last_use(record) == last_uses[&record.address]);
     }
 
-    fn remove_surplus(&mut self) {
+    fn remove_absent_nodes_over_limit(&mut self) {
         let unnamed = self
             .records
             .iter()
             .filter(|(_, record)| record.absence.is_some() && !record.is_named);
         let ranked: BTreeSet<_> = unnamed
-            .map(|(id, record)| (record.is_expected(), record.absence, *id))
+            .map(|(id, record)| (record.is_expected_to_run(), record.absence, *id))
             .collect();
         for (.., id) in ranked.iter().rev().skip(MAX_UNNAMED) {
             self.records.remove(id);
         }
     }
 
-    fn find_missing(&mut self, settings: &Settings) {
-        let listed = self.named.iter().filter(|named| named.is_listed());
+    fn mark_unseen_configured_nodes(&mut self, settings: &Settings) {
+        let listed = self
+            .named
+            .iter()
+            .filter(|named| named.is_in_cluster_nodes_table());
         let listed: BTreeSet<IpAddr> = listed.filter_map(|named| named.node.address()).collect();
         for named in &mut self.named {
-            let is_this_node = named.matches(&settings.name, settings.address)
+            let is_this_node = named.matches_name_or_address(&settings.name, settings.address)
                 || named
                     .addresses
                     .iter()
-                    .any(|address| named.means_this_node(*address));
-            let repeats_listed_node = !named.is_listed()
+                    .any(|address| named.is_seed_resolving_to_loopback(*address));
+            let repeats_listed_node = !named.is_in_cluster_nodes_table()
                 && named
                     .addresses
                     .iter()
                     .any(|address| listed.contains(address));
             let mut records = self.records.values();
-            let has_record = records
-                .any(|record| record.is_named && named.matches(&record.name, record.address));
+            let has_record = records.any(|record| {
+                record.is_named && named.matches_name_or_address(&record.name, record.address)
+            });
             named.is_missing = !is_this_node && !repeats_listed_node && !has_record;
             named.is_new &= named.is_missing;
         }
@@ -386,7 +414,9 @@ impl Roster {
         let mut recipients: BTreeSet<IpAddr> = self.contacts.keys().copied().collect();
         for named in &self.named {
             let addresses = named.addresses.iter();
-            recipients.extend(addresses.filter(|address| !named.means_this_node(**address)));
+            recipients.extend(
+                addresses.filter(|address| !named.is_seed_resolving_to_loopback(**address)),
+            );
         }
         for (id, record) in self.nodes() {
             // A stopping node needs advertisements until its last connection has ended.
@@ -399,38 +429,43 @@ impl Roster {
     }
 }
 
-/// What is derived from the roster. This node itself is in none of the results.
+/// The queries of the list of the cluster's nodes. This node itself is in none of the results.
 impl Roster {
     /// The addresses that get this node's advertisements and gossip.
     pub fn recipients(&self) -> &BTreeSet<IpAddr> {
         &self.recipients
     }
 
-    /// The nodes that were heard and are not forgotten. Those that the file doesn't name are among
-    /// them for a day after a clean stop, so that a drain outlasts a reboot.
+    /// The other nodes that have advertised, and that no operator has removed. A node that the
+    /// configuration file doesn't name stays among them for a day after a clean stop, so that its
+    /// drain outlasts a reboot.
     pub fn nodes(&self) -> impl Iterator<Item = (MemberId, &NodeRecord)> {
         let records = self.records.iter().map(|(id, record)| (*id, record));
         records.filter(|(_, record)| !record.is_forgotten())
     }
 
-    /// The one of the [`nodes`](Self::nodes) with this id.
+    /// The record of the node with this id, if it is one of [`nodes`](Self::nodes): it has
+    /// advertised, and no operator has removed it.
     pub fn get(&self, id: MemberId) -> Option<&NodeRecord> {
         self.records
             .get(&id)
             .filter(|record| !record.is_forgotten())
     }
 
-    /// The nodes that were heard, and should run.
-    pub fn expected(&self) -> impl Iterator<Item = &NodeRecord> {
-        self.records.values().filter(|record| record.is_expected())
+    /// The other nodes that have advertised at some time, and that should be running now.
+    pub fn nodes_expected_to_run(&self) -> impl Iterator<Item = &NodeRecord> {
+        self.records
+            .values()
+            .filter(|record| record.is_expected_to_run())
     }
 
-    /// The entries of the file at which no node was heard.
-    pub fn missing(&self) -> impl Iterator<Item = &Named> {
+    /// The entries of `[cluster.nodes]` and `seeds` from which no node is known to have advertised.
+    pub fn unseen_configured_nodes(&self) -> impl Iterator<Item = &Named> {
         self.named.iter().filter(|named| named.is_missing)
     }
 
-    /// The names that an operator's command can refer to. A name can occur twice.
+    /// The names of the other nodes that an operator's command can refer to. A name can occur
+    /// twice.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         let listed = self.named.iter().filter_map(|named| match &named.node {
             NamedNode::Listed { name, .. } => Some(name.as_str()),
@@ -439,27 +474,30 @@ impl Roster {
         listed.chain(self.nodes().map(|(_, record)| record.name.as_str()))
     }
 
-    /// The entries of the file, those of `[cluster.nodes]` first.
-    pub fn entries(&self) -> &[Named] {
+    /// The nodes that the configuration file names: the entries of `[cluster.nodes]`, and then
+    /// those of `seeds`.
+    pub fn configured_nodes(&self) -> &[Named] {
         &self.named
     }
 
-    /// The entries of the file that name a node.
-    pub fn entries_of(&self, record: &NodeRecord) -> impl Iterator<Item = &Named> {
+    /// The entries of `[cluster.nodes]` and `seeds` that match the name or address of the node in
+    /// `record`.
+    pub fn config_entries_matching(&self, record: &NodeRecord) -> impl Iterator<Item = &Named> {
         self.named
             .iter()
-            .filter(|named| named.matches(&record.name, record.address))
+            .filter(|named| named.matches_name_or_address(&record.name, record.address))
     }
 
-    /// The records for gossip: those of all absent nodes, with the tombstones.
-    pub fn absent(&self) -> impl Iterator<Item = &NodeRecord> {
+    /// The records of all nodes that don't run, to be sent by gossip. They include the tombstones:
+    /// the records of nodes that are no longer expected.
+    pub fn absent_node_records(&self) -> impl Iterator<Item = &NodeRecord> {
         self.records
             .values()
             .filter(|record| record.absence.is_some())
     }
 
-    /// The record with this id, also if it is a tombstone.
-    pub(super) fn record(&self, id: MemberId) -> Option<&NodeRecord> {
+    /// The record of the node with this id, even if an operator has removed that node.
+    pub(super) fn get_including_forgotten(&self, id: MemberId) -> Option<&NodeRecord> {
         self.records.get(&id)
     }
 }

@@ -1,39 +1,39 @@
-//! What the members' health checks show of one backend.
+//! The results of the members' health checks of one backend.
 
 use std::collections::BTreeMap;
 
 use crate::model::{MemberId, Verdict};
 
-/// The verdicts of all members on one backend.
+/// The health of one backend (up, down or unknown), as each member's own checks have found it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Views {
     verdicts: BTreeMap<MemberId, Verdict>,
 }
 
 impl Views {
-    /// Stores a member's verdict.
-    pub fn record(&mut self, member: MemberId, verdict: Verdict) {
+    /// Stores the result of a member's health checks of the backend.
+    pub fn set_verdict(&mut self, member: MemberId, verdict: Verdict) {
         self.verdicts.insert(member, verdict);
     }
 
-    /// Removes a member's verdict.
+    /// Removes the result of a member's health checks of the backend.
     pub fn remove(&mut self, member: MemberId) {
         self.verdicts.remove(&member);
     }
 
-    /// A member's verdict; `Unknown` if there is none.
+    /// The result of a member's health checks of the backend; `Unknown` if there is none.
     pub fn get(&self, member: MemberId) -> Verdict {
         self.verdicts.get(&member).copied().unwrap_or_default()
     }
 
-    /// All members with a verdict, and their verdicts.
+    /// All members that have reported the backend's health, each with its result.
     pub fn iter(&self) -> impl Iterator<Item = (MemberId, Verdict)> {
         self.verdicts
             .iter()
             .map(|(member, verdict)| (*member, *verdict))
     }
 
-    /// A copy with only the verdicts of the members for which `keep` returns true.
+    /// A copy with only the health check results of the members for which `keep` returns true.
     #[must_use]
     pub fn filter_members(&self, keep: impl Fn(MemberId) -> bool) -> Self {
         Self {
@@ -41,7 +41,7 @@ impl Views {
         }
     }
 
-    /// How many members have this verdict.
+    /// How many members have this result of their health checks of the backend.
     pub fn count(&self, verdict: Verdict) -> usize {
         self.verdicts.values().filter(|v| **v == verdict).count()
     }
@@ -54,7 +54,7 @@ impl Views {
     /// The verdict of the majority of the members that know the backend's health. A tie is up: a
     /// member that reaches the backend proves that it works, while the others may have lost their
     /// own network.
-    pub fn agreed(&self) -> Verdict {
+    pub fn majority_verdict(&self) -> Verdict {
         match (self.count(Verdict::Up), self.count(Verdict::Down)) {
             (0, 0) => Verdict::Unknown,
             (up, down) if up >= down => Verdict::Up,
@@ -71,12 +71,12 @@ mod tests {
     fn only_the_verdicts_of_selected_members_count() {
         let mut all = Views::default();
         for (member, verdict) in [(1, Verdict::Up), (2, Verdict::Up), (3, Verdict::Down)] {
-            all.record(MemberId(member), verdict);
+            all.set_verdict(MemberId(member), verdict);
         }
-        assert_eq!(all.agreed(), Verdict::Up);
+        assert_eq!(all.majority_verdict(), Verdict::Up);
         let selected = all.filter_members(|member| member == MemberId(3));
         assert_eq!(
-            (selected.agreed(), selected.iter().count()),
+            (selected.majority_verdict(), selected.iter().count()),
             (Verdict::Down, 1)
         );
     }
@@ -100,9 +100,9 @@ mod tests {
                     'D' => Verdict::Down,
                     _ => Verdict::Unknown,
                 };
-                views.record(MemberId(member as u64), verdict);
+                views.set_verdict(MemberId(member as u64), verdict);
             }
-            assert_eq!(views.agreed(), agreed, "{letters}");
+            assert_eq!(views.majority_verdict(), agreed, "{letters}");
         }
     }
 }

@@ -22,7 +22,7 @@ pub enum Balance {
 /// properties are stated.
 impl Balance {
     /// Whether the method is a fixed round-robin cycle, which depends on neither client nor load.
-    pub const fn follows_cycle(self) -> bool {
+    pub const fn is_round_robin_cycle(self) -> bool {
         match self {
             Self::RoundRobin => true,
             Self::LeastConnections | Self::Source | Self::First | Self::Random => false,
@@ -45,11 +45,11 @@ impl Balance {
         }
     }
 
-    /// Whether a client stays with its backend after a failed connection, until the health check
-    /// has marked that backend as down. Such a method has no fallback backends. Its UDP sessions
-    /// also stay at an *ejected* address, which is one to which a client's connection has just
-    /// failed.
-    pub const fn waits_for_verdict(self) -> bool {
+    /// Whether this balancing method keeps sending clients to a backend after a connection to it
+    /// has failed, until the health check marks that backend as down. Such a method has no fallback
+    /// backends. Its UDP sessions also stay at an *ejected* address, which is one to which a
+    /// client's connection has just failed.
+    pub const fn keeps_backend_until_marked_down(self) -> bool {
         match self {
             Self::First => true,
             Self::RoundRobin | Self::LeastConnections | Self::Source | Self::Random => false,
@@ -58,11 +58,12 @@ impl Balance {
 
     /// Whether the method always sends a client to the same backend, as long as that is up.
     pub const fn is_sticky(self) -> bool {
-        self.needs_client_address() || self.waits_for_verdict()
+        self.needs_client_address() || self.keeps_backend_until_marked_down()
     }
 }
 
-/// `service.send_proxy`: the version of the PROXY protocol
+/// The version of the PROXY protocol header that the proxy sends to a backend:
+/// `service.send_proxy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProxyHeader {
     /// Version 1, a line of text.

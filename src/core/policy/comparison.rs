@@ -1,4 +1,5 @@
-//! The indicators of one VIP in which this node and another one differ.
+//! The comparison of this node with another one for one VIP: the checks and other measurements
+//! (indicators) that fail on only one of them.
 //!
 //! A failure of this node counts only with a proof that the other one doesn't share it. A failure
 //! of the other node counts at once. So a doubt never moves a VIP.
@@ -6,60 +7,70 @@
 use std::time::Duration;
 
 use super::faults::VipIndicators;
-use super::priority::contribution;
-use crate::local::{Context, REPETITION_TIME, Streak};
+use super::priority::current_contribution;
+use crate::local::{Context, IndicatorStreak, REPETITION_TIME};
 use crate::members::Member;
 use crate::model::{Indicator, Verdict, VipSettings};
 use crate::services::CheckResult;
 
-/// How long a service has to fail on this node and pass on an unsteady one.
+/// How long a service has to fail on this node and pass on another before that counts, if the other
+/// node has had failed or late health checks itself in the last five minutes.
 const LASTING_DIFFERENCE: Duration = Duration::from_secs(60);
 
-/// What speaks against one of the two nodes, and not against the other.
+/// The failures that one of two compared nodes has, and the other doesn't.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Failures {
     pub(super) faults: u8,
-    /// A tracked check or service fails.
+    /// A tracked check or service fails on this one of the two nodes, and not on the other.
     pub(super) has_failed_check: bool,
 }
 
+/// The failures in which this node and another one differ, for one VIP. A failure of this node is
+/// *proven* when both nodes have confirmed their different results.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Comparison {
     pub(super) theirs: Failures,
-    /// This node's failures, with or without a proof.
+    /// The failures that only this node has, confirmed or not.
     pub(super) own: Failures,
     pub(super) proven_faults: Vec<Indicator>,
-    /// The tracked checks and services that are proven to fail only on this node.
+    /// The tracked checks and services that are confirmed to fail on this node and to pass on the
+    /// other.
     pub(super) proven_checks: Vec<Indicator>,
-    /// The points that this node's priority lacks for differences without a proof.
+    /// The priority points that this node has lost for differences that aren't confirmed yet. They
+    /// are added back when it compares its priority with the other node's.
     pub(super) unproven_points: i32,
-    /// A run that is due will prove a difference, or end it.
+    /// This node has a failure that the other doesn't report. The next run of that check will
+    /// confirm the difference, or end it.
     pub(super) awaits_run: bool,
-    /// A difference counts only when it has lasted for a minute.
+    /// A service fails only on this node, but the other node has had failed or late checks lately,
+    /// too. The difference counts only when it has lasted for a minute.
     pub(super) awaits_minute: bool,
 }
 
-/// Whether a failure of this node counts against it in the comparison with another node.
+/// How far it is confirmed that a failure of this node doesn't affect another node. Only a
+/// confirmed difference counts against this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Proof {
     /// Both nodes have confirmed their different results.
     Complete,
-    /// A run that is due will prove the difference, or end it.
+    /// The next run of the check will confirm the difference between the two nodes, or end it.
     AwaitsRun,
-    /// The other node is unsteady, and the difference hasn't lasted for a minute yet.
+    /// The other node has had failed or late health checks lately, too. So the difference has to
+    /// last for a minute, which isn't over yet.
     AwaitsMinute,
     /// The other node has no result to compare with.
     Impossible,
 }
 
 impl Proof {
-    /// The state of the proof that only this node fails an indicator.
-    fn of(indicator: Indicator, member: &Member, context: &Context<'_>) -> Self {
+    /// How far it is confirmed that `indicator`, a check or other measurement, fails on this node
+    /// and passes on `member`.
+    fn for_indicator(indicator: Indicator, member: &Member, context: &Context<'_>) -> Self {
         let Context { node, now, .. } = *context;
-        let Some(theirs) = Streak::of(member, indicator.id()) else {
+        let Some(theirs) = IndicatorStreak::advertised_by(member, indicator.id()) else {
             // The member reports its result when it has received this node's failure. But another
             // file may not have this indicator.
-            if node.has_same_file(member) {
+            if node.has_same_config(member) {
                 return Self::AwaitsRun;
             }
             return Self::Impossible;
@@ -84,7 +95,7 @@ impl Proof {
                 return Self::AwaitsRun;
             }
         }
-        if own.overlaps(theirs) {
+        if own.is_concurrent_with(theirs) {
             Self::Complete
         } else {
             Self::AwaitsRun
@@ -101,12 +112,12 @@ impl Comparison {
         context: &Context<'_>,
     ) -> Self {
         let mut comparison = Self::default();
-        if context.node.results.advertised().is_empty() {
+        if context.node.results.advertised_indicators().is_empty() {
             // No indicator fails on any node.
             return comparison;
         }
         comparison.compare_faults(indicators, member, context);
-        comparison.compare_tracked(vip, member, context);
+        comparison.compare_tracked_results(vip, member, context);
         comparison
     }
 
@@ -117,16 +128,17 @@ impl Comparison {
         member: &Member,
         context: &Context<'_>,
     ) {
-        for (id, indicator) in indicators.failing_anywhere(context) {
+        for (id, indicator) in indicators.failing_on_any_node(context) {
             let fails_here = context.node.results.get(id, context.now).fails();
-            let other_fails = Streak::of(member, id).is_some_and(Streak::fails);
+            let other_fails =
+                IndicatorStreak::advertised_by(member, id).is_some_and(IndicatorStreak::fails);
             if other_fails && !fails_here {
                 self.theirs.faults = self.theirs.faults.saturating_add(1);
             }
             if fails_here && !other_fails {
                 self.own.faults = self.own.faults.saturating_add(1);
-                let proof = Proof::of(indicator, member, context);
-                self.record_wait(proof);
+                let proof = Proof::for_indicator(indicator, member, context);
+                self.record_pending_proof(proof);
                 if proof == Proof::Complete {
                     self.proven_faults.push(indicator);
                 }
@@ -135,12 +147,17 @@ impl Comparison {
     }
 
     /// Finds the tracked checks and services that give this node fewer points than the member.
-    fn compare_tracked(&mut self, vip: &VipSettings, member: &Member, context: &Context<'_>) {
+    fn compare_tracked_results(
+        &mut self,
+        vip: &VipSettings,
+        member: &Member,
+        context: &Context<'_>,
+    ) {
         let services = &context.node.services;
         for &(tracked, weight) in &vip.track {
             let indicator = Indicator::from(tracked);
-            let own = services.result(tracked);
-            let theirs = match Streak::of(member, indicator.id()) {
+            let own = services.tracked_result(tracked);
+            let theirs = match IndicatorStreak::advertised_by(member, indicator.id()) {
                 Some(streak) => streak.result,
                 // A member advertises each failure, so it passes. A tracked file then contains 0.
                 None => CheckResult {
@@ -155,14 +172,15 @@ impl Comparison {
                 self.own.has_failed_check = true;
             }
 
-            let own_points = contribution(tracked, weight, services);
+            let own_points = current_contribution(tracked, weight, services);
             // Lost backends need no proof, so they cost the same on both sides of this comparison.
-            let their_points = weight.apply_in_part(theirs, services.reach(tracked));
+            let their_points =
+                weight.contribution_with_lost_backends(theirs, services.backend_reach(tracked));
             if own_points >= their_points {
                 continue;
             }
-            let proof = Proof::of(indicator, member, context);
-            self.record_wait(proof);
+            let proof = Proof::for_indicator(indicator, member, context);
+            self.record_pending_proof(proof);
             if proof != Proof::Complete {
                 self.unproven_points += their_points.points() - own_points.points();
             } else if weight.is_failure(own) {
@@ -171,7 +189,7 @@ impl Comparison {
         }
     }
 
-    fn record_wait(&mut self, proof: Proof) {
+    fn record_pending_proof(&mut self, proof: Proof) {
         match proof {
             Proof::AwaitsRun => self.awaits_run = true,
             Proof::AwaitsMinute => self.awaits_minute = true,
@@ -179,18 +197,21 @@ impl Comparison {
         }
     }
 
-    /// Whether a failure of this node has no proof yet, but may get one.
+    /// Whether this node has a failure that the other node doesn't report, and that difference may
+    /// still be confirmed.
     pub(super) fn awaits_proof(&self) -> bool {
         self.awaits_run || self.awaits_minute
     }
 
-    /// An indicator that is proven to fail only on this node. Faults come before tracked checks.
+    /// A check or other measurement that is confirmed to fail on this node and to pass on the
+    /// other. Faults, such as a silent gateway, come before tracked checks.
     pub(super) fn first_proven_failure(&self) -> Option<Indicator> {
         let fault = self.proven_faults.first();
         fault.or(self.proven_checks.first()).copied()
     }
 
-    /// Whether this node is proven to have more faults.
+    /// Whether this node has more faults than the other one. Of this node's faults, only the
+    /// confirmed ones count.
     pub(super) fn has_more_faults(&self) -> bool {
         self.proven_faults.len() > self.theirs.faults.into()
     }

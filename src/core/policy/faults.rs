@@ -1,16 +1,18 @@
-//! The indicators whose failure is a fault of a VIP. They follow from the configuration.
+//! The list of a VIP's *indicators*: the things that each node measures about itself, such as its
+//! gateway, ports and services. The failure of one is a *fault* of the VIP on that node. The list
+//! follows from the configuration.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::local::{Context, Streak};
+use crate::local::{Context, IndicatorStreak};
 use crate::members::Member;
 use crate::model::{
     Indicator, IndicatorId, PortId, ServiceId, ServiceSettings, Tracked, VipId, VipSettings,
 };
-use crate::path_checks::own_port;
+use crate::path_checks::port_id_at_node;
 
 /// How far apart two nodes can notice a shared fault of a gateway, a route, a listener, or a port
 /// with `active = "all"`. They measure each about once a second.
@@ -19,12 +21,14 @@ pub(super) const SETTLING_TIME: Duration = Duration::from_millis(2500);
 /// An address and port at which a VIP has clients.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Port {
-    /// `None` for one of `local_ports`.
+    /// The service that listens at this port. `None` for one of `local_ports`, which a local
+    /// program serves.
     pub(super) service: Option<ServiceId>,
     pub(super) address: SocketAddr,
-    /// The id of the path checks through the VIP.
+    /// The id under which nodes report their path checks of this port through the VIP.
     pub(super) id: PortId,
-    /// The id of the path checks at the nodes' own addresses. `None` if the port has no path checks.
+    /// The id under which nodes report their path checks of this port at each other's own (non-VIP)
+    /// addresses. `None` if the port has no path checks.
     pub(super) own_id: Option<PortId>,
 }
 
@@ -38,7 +42,8 @@ impl Port {
         self.own_id.is_some()
     }
 
-    /// The indicators *port* and *listener*, as far as this port has them.
+    /// The measurements that apply to this port: whether the firewall lets its path checks through,
+    /// if it has any, and whether a program listens, if it is one of `local_ports`.
     fn indicators(&self) -> Vec<Indicator> {
         let mut indicators = Vec::new();
         if self.has_path_checks() {
@@ -59,7 +64,9 @@ impl Port {
     /// Whether a member advertises that the port is closed, or lacks its listener.
     pub(super) fn fails_on(&self, member: &Member) -> bool {
         let mut indicators = self.indicators().into_iter();
-        indicators.any(|one| Streak::of(member, one.id()).is_some_and(Streak::fails))
+        indicators.any(|one| {
+            IndicatorStreak::advertised_by(member, one.id()).is_some_and(IndicatorStreak::fails)
+        })
     }
 
     /// Whether a member advertises that the port's service has no usable backend.
@@ -67,11 +74,14 @@ impl Port {
         let Some(service) = self.service else {
             return false;
         };
-        Streak::of(member, Indicator::Service(service).id()).is_some_and(Streak::fails)
+        IndicatorStreak::advertised_by(member, Indicator::Service(service).id())
+            .is_some_and(IndicatorStreak::fails)
     }
 }
 
-/// The indicators of one VIP, or of all VIPs of a group.
+/// What each node measures to find its faults for one VIP, or for all VIPs of a group: gateways,
+/// default routes, services, ports and listeners. It also has the settings that affect their
+/// evaluation.
 #[derive(Debug, Default)]
 pub(crate) struct VipIndicators {
     pub(crate) faults: BTreeMap<IndicatorId, Indicator>,
@@ -87,15 +97,16 @@ pub(crate) struct VipIndicators {
 }
 
 impl VipIndicators {
-    /// The indicators of each group, by the id of its leader, and of each VIP without a group. A group
-    /// has the faults of all its VIPs.
-    pub(crate) fn of_groups<'a>(
+    /// Builds the list of what each node measures, for each group of VIPs and for each VIP without
+    /// a group. The key is the id of the group's first VIP, or of the single VIP. A group has the
+    /// faults of all its VIPs.
+    pub(crate) fn by_group<'a>(
         vips: impl Iterator<Item = &'a VipSettings>,
         services: &[ServiceSettings],
     ) -> BTreeMap<VipId, Arc<Self>> {
         let mut groups: BTreeMap<VipId, Self> = BTreeMap::new();
         for vip in vips {
-            let group = groups.entry(vip.elected_as()).or_default();
+            let group = groups.entry(vip.group_leader_or_self()).or_default();
             group.add_vip(vip);
             group.add_ports(vip, services);
         }
@@ -145,19 +156,21 @@ impl VipIndicators {
             let Some(check) = &service.path_check else {
                 continue;
             };
-            for address in check.frontends(&vip.addresses) {
+            for address in check.addresses_to_check_at_vip(&vip.addresses) {
                 let listens_at_node = service.is_udp || !check.is_only_at_vip(address);
-                let own_id = own_port(listens_at_node.then_some(service.id), address);
+                let own_id = port_id_at_node(listens_at_node.then_some(service.id), address);
                 self.add_port(Some(service.id), address, Some(own_id));
             }
         }
         let checks = vip.path_check.iter();
-        let checked = checks.flat_map(|check| check.frontends(&vip.addresses));
+        let checked = checks.flat_map(|check| check.addresses_to_check_at_vip(&vip.addresses));
         let checked: Vec<_> = checked.collect();
         for ip in &vip.addresses {
             for port in &vip.local_ports {
                 let address = SocketAddr::new(*ip, *port);
-                let own_id = checked.contains(&address).then(|| own_port(None, address));
+                let own_id = checked
+                    .contains(&address)
+                    .then(|| port_id_at_node(None, address));
                 self.add_port(None, address, own_id);
             }
         }
@@ -179,7 +192,8 @@ impl VipIndicators {
         self.ports.push(port);
     }
 
-    /// The addresses whose indicator *listener* has failed on this node for the [`SETTLING_TIME`].
+    /// The addresses of `local_ports` at which no program has listened on this node for at least
+    /// the [`SETTLING_TIME`].
     pub(crate) fn missing_listeners(&self, context: &Context<'_>) -> Vec<SocketAddr> {
         let is_missing = |address: &SocketAddr| {
             let id = Indicator::Listener(*address).id();
@@ -190,12 +204,13 @@ impl VipIndicators {
         local.map(|port| port.address).filter(is_missing).collect()
     }
 
-    /// The indicators of this VIP that fail on some node.
-    pub(crate) fn failing_anywhere<'a>(
+    /// Those measurements of this VIP (gateway, routes, services, ports) that fail on at least one
+    /// node, each with its id.
+    pub(crate) fn failing_on_any_node<'a>(
         &'a self,
         context: &Context<'a>,
     ) -> impl Iterator<Item = (IndicatorId, Indicator)> + use<'a> {
-        let advertised = context.node.results.advertised();
+        let advertised = context.node.results.advertised_indicators();
         let own = self.faults.iter().map(|(id, indicator)| (*id, *indicator));
         own.filter(move |(id, _)| advertised.binary_search(id).is_ok())
     }

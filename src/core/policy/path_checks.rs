@@ -1,5 +1,6 @@
-//! The path checks through a VIP, and what follows when they fail: the holder's grace, its marks,
-//! and the need for a speculative move.
+//! The evaluation of the path checks through a VIP: the other nodes' tests of the holder's ports.
+//! When they have failed for a grace period, the holder stores the failed ports (its *marks*), and
+//! may hand the VIP to a node that could work (a *speculative move*).
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,26 +20,29 @@ use crate::model::{
 };
 use crate::path_checks::HoldResult;
 
-/// The holder's grace with `notify` or a route. A repeated command may repair the path, and a router
-/// needs time to learn the route.
+/// How long the holder's ports may fail the path checks before that counts, if the VIP has `notify`
+/// or is announced by a route. A repeated command may repair the path, and a router needs time to
+/// learn the route.
 const GRACE_WITH_NOTIFY: Duration = Duration::from_millis(1500);
-/// The grace with `notify` or a route until the ports have first answered during this hold. A cloud
-/// provider can need this long to move an address.
+/// How long a new holder's ports may fail the path checks until they have first passed, if the VIP
+/// has `notify` or is announced by a route. A cloud provider can need this long to move an address.
 const FIRST_GRACE_WITH_NOTIFY: Duration = Duration::from_secs(30);
 /// A path check has failed for at least this long when its result arrives.
 const CHECK_TIME: Duration = Duration::from_millis(1400);
-/// A client that was served while the checks failed prevents a speculative move for this long.
+/// How long a served client keeps the VIP on a holder whose ports answer no path check.
 const CLIENT_TIME: Duration = Duration::from_secs(10);
 
-/// What the other nodes' path checks through the VIP show about this node's hold.
+/// Whether the other nodes' path checks reach this node through the VIP while it holds the VIP.
 #[derive(Debug, Clone, Copy, Default)]
 enum Reachability {
-    /// This node is a backup, or some node finds no failure.
+    /// This node is a backup, or at least one node's path checks through the VIP find no failure.
     #[default]
     NoFailure,
-    /// Each node that checks the hold finds a failure, but some port may still serve clients.
+    /// The path checks of each checking node have found a failure since `since`, but some port of
+    /// this holder may still serve clients.
     Failing { since: Time },
-    /// No checked port answers.
+    /// No port of this holder has answered a path check since `since`. The first failure was at
+    /// `fails_since`.
     Silent { fails_since: Time, since: Time },
 }
 
@@ -59,77 +63,82 @@ impl Reachability {
     }
 }
 
-/// This node's state for the ports of one VIP. The leader of a group has that of all its VIPs.
+/// This node's record of the path checks of one VIP's ports: what fails now, and what failed during
+/// its last hold. In a group of VIPs, the first VIP has the record for all.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct PathPolicy {
-    /// The results of this node's checks of another node's hold.
+    /// The results of this node's path checks through the VIP while another node holds it.
     #[serde(skip)]
     pub(crate) view: Option<HoldResult>,
     pub(super) marks: Marks,
-    /// A fault of only this node that can have caused the marks. They end with it.
+    /// A fault of only this node, such as a silent gateway, that can be why its ports failed the
+    /// path checks. When that fault ends, the failed ports in `marks` are forgotten.
     explained_by: Option<IndicatorId>,
-    /// A port has passed a check through the VIP, on any holder.
+    /// A port has passed a path check through the VIP at some time, whichever node held the VIP.
     pub(crate) has_answered: bool,
-    /// The checks of this node's present hold have passed.
+    /// The path checks through the VIP have passed at least once since this node got the VIP.
     has_passed: bool,
-    /// The holder before this one, if this node was marked when it got the VIP.
+    /// The previous holder, if this node got the VIP although its ports had failed during its last
+    /// hold. The VIP goes back there if they fail again.
     tried_by: Option<MemberId>,
     program_start: ProgramStart,
     #[serde(skip)]
     reachability: Reachability,
-    /// Where the holder's programs bind only the VIP. A backup may be unable to do that.
+    /// The ports at which the holder's program binds the VIP's address instead of the wildcard
+    /// address. A backup may be unable to do that, so a missing listener is no fault there.
     pub(crate) bound_to_vip: BTreeSet<SocketAddr>,
 }
 
 impl PathPolicy {
-    /// Reads the members' path checks, updates the marks, and returns this node's results for the
-    /// VIP's ports and listeners. `term` is that of this node's hold, if it has one.
-    pub(super) fn measure(
+    /// Reads the members' path checks, updates the record of this node's failed ports, and returns
+    /// this node's results for the VIP's ports and listeners. `term` is the number of this node's
+    /// hold of the VIP; `None` on a backup.
+    pub(super) fn measure_ports(
         &mut self,
         vip: &VipSettings,
         indicators: &VipIndicators,
         term: Option<u32>,
         context: &Context<'_>,
     ) -> Vec<Sample> {
-        self.end_marks_after_repair(indicators, context);
+        self.clear_marks_after_repair(indicators, context);
         let is_holder = term.is_some();
         if is_holder && self.program_start.update(indicators, context) {
             // The failed checks are from before the program listened, so the grace begins again.
             self.reachability = Reachability::NoFailure;
         }
-        self.read_checks(vip.id, term, context);
-        self.learn_bindings(vip.id, indicators, is_holder, context);
+        self.update_reachability(vip.id, term, context);
+        self.record_ports_bound_to_vip(vip.id, indicators, is_holder, context);
         if is_holder {
             self.mark_failing_ports(vip, indicators, context);
-            self.samples_of_holder(vip, indicators, context)
+            self.measure_ports_as_holder(vip, indicators, context)
         } else {
-            self.samples_of_backup(vip, indicators, context)
+            self.measure_ports_as_backup(vip, indicators, context)
         }
     }
 
-    fn samples_of_holder(
+    fn measure_ports_as_holder(
         &self,
         vip: &VipSettings,
         indicators: &VipIndicators,
         context: &Context<'_>,
     ) -> Vec<Sample> {
-        let grace = self.grace(indicators);
+        let grace = self.grace_period(indicators);
         let mut samples = Vec::new();
         for port in &indicators.ports {
-            let state = PortState::own(port, context);
+            let state = PortState::on_this_node(port, context);
             if port.is_local() {
-                samples.push(ports::listener_sample(port, state, true, grace));
+                samples.push(ports::measure_listener(port, state, true, grace));
             }
             if port.has_path_checks() {
                 let through_vip = self.result_through_vip(port, indicators, context);
-                samples.push(ports::port_sample(port, state, through_vip, vip, context));
+                samples.push(ports::measure_port(port, state, through_vip, vip, context));
             }
         }
         samples
     }
 
-    fn samples_of_backup(
+    fn measure_ports_as_backup(
         &self,
         vip: &VipSettings,
         indicators: &VipIndicators,
@@ -137,21 +146,22 @@ impl PathPolicy {
     ) -> Vec<Sample> {
         let mut samples = Vec::new();
         for port in &indicators.ports {
-            let state = PortState::own(port, context);
+            let state = PortState::on_this_node(port, context);
             if port.is_local() {
                 let is_expected = self.expects_listener_on_backup(port, vip, indicators);
-                samples.push(ports::listener_sample(port, state, is_expected, GRACE));
+                samples.push(ports::measure_listener(port, state, is_expected, GRACE));
             }
             if port.has_path_checks() {
                 let through_vip = ThroughVip::NotChecked;
-                samples.push(ports::port_sample(port, state, through_vip, vip, context));
+                samples.push(ports::measure_port(port, state, through_vip, vip, context));
             }
         }
         samples
     }
 
-    /// Whether a missing listener is a fault of a backup. It is unknown there if the VIP has `notify`,
-    /// or the holder's program binds only the VIP.
+    /// Whether a backup has to have a program that listens at `port`, so that a missing one is a
+    /// fault. A backup needs none if the VIP has `notify`, or if the holder's program binds only
+    /// the VIP.
     fn expects_listener_on_backup(
         &self,
         port: &Port,
@@ -165,15 +175,16 @@ impl PathPolicy {
         !indicators.has_notify && !self.bound_to_vip.contains(&port.address)
     }
 
-    /// Records at which ports the holder's program binds only the VIP.
-    fn learn_bindings(
+    /// Records at which ports the holder's program binds the VIP's address instead of the wildcard
+    /// address.
+    fn record_ports_bound_to_vip(
         &mut self,
         vip: VipId,
         indicators: &VipIndicators,
         is_holder: bool,
         context: &Context<'_>,
     ) {
-        let listeners = match election::holder(context.members, vip, context.now) {
+        let listeners = match election::best_living_holder(context.members, vip, context.now) {
             Some(holder) => &holder.member.advertisement().extension.listeners,
             None if is_holder => &context.node.paths.host.listeners,
             None => return,
@@ -193,12 +204,15 @@ impl PathPolicy {
         }
     }
 
-    /// Derives from the path checks of all nodes whether this node's hold is reachable.
-    fn read_checks(&mut self, vip: VipId, term: Option<u32>, context: &Context<'_>) {
+    /// Derives from the path checks of all nodes whether this node is reachable through the VIP.
+    /// `term` is the number of this node's hold of the VIP; `None` on a backup.
+    fn update_reachability(&mut self, vip: VipId, term: Option<u32>, context: &Context<'_>) {
         let Context {
             now, me, members, ..
         } = *context;
-        if members.has_answered(vip) || self.view.is_some_and(|view| view.has_open_port) {
+        if members.has_path_check_ever_passed(vip)
+            || self.view.is_some_and(|view| view.has_open_port)
+        {
             self.has_answered = true;
         }
         let Some(term) = term else {
@@ -206,14 +220,14 @@ impl PathPolicy {
             return;
         };
         let hold = Holder { member: me, term };
-        let verdict = members.path_verdict(vip, hold, now);
+        let verdict = members.combined_path_check_result(vip, hold, now);
         if verdict == Verdict::Up {
             self.has_passed = true;
         }
         let fails_since = self.reachability.fails_since().unwrap_or(now);
         self.reachability = if verdict != Verdict::Down {
             Reachability::NoFailure
-        } else if self.may_serve(vip, hold, context) {
+        } else if self.may_any_port_serve(vip, hold, context) {
             Reachability::Failing { since: fails_since }
         } else {
             let since = self.reachability.silent_since().unwrap_or(now);
@@ -221,15 +235,16 @@ impl PathPolicy {
         };
     }
 
-    /// Whether the checks of a hold, on any node, leave a port at which clients may be served.
-    fn may_serve(&self, vip: VipId, hold: Holder, context: &Context<'_>) -> bool {
+    /// Whether any node's path checks of the holder `hold` find a port that may serve clients: one
+    /// that answers, is full, or has clients.
+    fn may_any_port_serve(&self, vip: VipId, hold: Holder, context: &Context<'_>) -> bool {
         if self
-            .result_of(Some(hold))
+            .own_check_result_for(Some(hold))
             .is_some_and(|view| view.may_serve)
         {
             return true;
         }
-        context.members.advertising(vip).any(|other| {
+        context.members.advertising_vip(vip).any(|other| {
             other.vip.reported_holder == Some(hold)
                 && other.vip.path_may_serve
                 && other.member.is_responsive(context.now)
@@ -246,7 +261,7 @@ impl PathPolicy {
         let Some(since) = self.reachability.fails_since() else {
             return ThroughVip::Works;
         };
-        if context.now < since + self.grace(indicators) {
+        if context.now < since + self.grace_period(indicators) {
             return ThroughVip::Works;
         }
         let is_listed = |port: &Port| context.node.paths.fails_without_clients(port.id);
@@ -255,13 +270,14 @@ impl PathPolicy {
         }
         // Advertisements list only the first failed checks, perhaps none of this VIP. If no port
         // answers, this one fails, too.
-        if self.is_silent() && !indicators.ports.iter().any(is_listed) {
+        if self.answers_no_path_check() && !indicators.ports.iter().any(is_listed) {
             return ThroughVip::Fails;
         }
         ThroughVip::Works
     }
 
-    /// Marks this holder for each port that fails the path checks through the VIP, and for no other.
+    /// Replaces this holder's record of failed ports (its marks) by the ports that have failed the
+    /// path checks through the VIP for the whole grace period.
     fn mark_failing_ports(
         &mut self,
         vip: &VipSettings,
@@ -275,7 +291,7 @@ impl PathPolicy {
             {
                 continue;
             }
-            let state = PortState::own(port, context);
+            let state = PortState::on_this_node(port, context);
             if !self.has_answered
                 && state.is_closed
                 && !ports::is_open_elsewhere(port, vip, context)
@@ -301,55 +317,67 @@ impl PathPolicy {
         self.explained_by = other_fault.map(|fault| fault.id());
     }
 
-    /// Ends the marks when another fault of only this node ends, or a marked port or its listener opens.
-    fn end_marks_after_repair(&mut self, indicators: &VipIndicators, context: &Context<'_>) {
+    /// Forgets the ports that failed while this node held the VIP (its marks), if something shows a
+    /// repair: the fault that explained them has ended, or one of the ports or its listener has
+    /// opened.
+    fn clear_marks_after_repair(&mut self, indicators: &VipIndicators, context: &Context<'_>) {
         if let Some(fault) = self.explained_by
             && !context.node.results.get(fault, context.now).fails()
         {
             self.explained_by = None;
             self.marks.clear();
         }
-        if self.marks.end_if_opened(indicators, context) {
+        if self.marks.clear_if_port_opened(indicators, context) {
             // On a holder the failed checks are outdated now, so its grace begins again.
             self.reachability = Reachability::NoFailure;
         }
     }
 
-    /// The results of this node's checks of a hold; `None` if it doesn't check that one.
-    pub(crate) fn result_of(&self, hold: Option<Holder>) -> Option<HoldResult> {
+    /// The results of this node's path checks of the holder and term in `hold`. `None` if this node
+    /// has no results for that holder and term.
+    pub(crate) fn own_check_result_for(&self, hold: Option<Holder>) -> Option<HoldResult> {
         self.view.filter(|view| Some(view.hold) == hold)
     }
 
-    /// Whether each node that checks this node's hold finds a failure.
-    pub(crate) fn is_failing(&self) -> bool {
+    /// Whether this node holds the VIP, and the path checks of each checking node find a failure.
+    pub(crate) fn fails_path_checks(&self) -> bool {
         self.reachability.fails_since().is_some()
     }
 
-    /// Whether the path checks of this node's hold fail, and no starting program explains that.
+    /// Whether the `notify` commands should run again: the path checks of this holder fail, and no
+    /// program that is still starting explains that.
     pub(crate) fn needs_repeated_notify(&self, now: Time) -> bool {
-        self.is_failing() && !self.program_start.excuses_path_checks(now)
+        self.fails_path_checks() && !self.program_start.explains_failed_path_checks(now)
     }
 
     /// Records the result of the latest `notify` commands of this VIP, or of another one of its group.
-    pub(crate) fn record_notify(&mut self, vip: VipId, has_failed: bool) {
-        self.program_start.record_command(vip, has_failed);
+    pub(crate) fn record_notify_result(&mut self, vip: VipId, has_failed: bool) {
+        self.program_start.record_notify_result(vip, has_failed);
     }
 
-    /// Whether no checked port of this node's hold answers.
-    pub(crate) fn is_silent(&self) -> bool {
+    /// Whether this node holds the VIP, and none of its ports answers the path checks through the
+    /// VIP.
+    pub(crate) fn answers_no_path_check(&self) -> bool {
         self.reachability.silent_since().is_some()
     }
 
+    /// Whether a port fails the path checks while this node holds the VIP, or did so at the end of
+    /// its last hold without a sign of repair since.
     pub(crate) fn is_marked(&self) -> bool {
         !self.marks.is_empty()
     }
 
-    /// The marked addresses at which no program listens.
-    pub(crate) fn marked_listeners(&self, indicators: &VipIndicators) -> Vec<SocketAddr> {
+    /// The addresses of the ports that failed while this node held the VIP, and at which no program
+    /// listens.
+    pub(crate) fn marked_ports_without_listener(
+        &self,
+        indicators: &VipIndicators,
+    ) -> Vec<SocketAddr> {
         self.marks.missing_listeners(indicators)
     }
 
-    /// The previous holder, if this node got the VIP despite a mark and its path checks fail again.
+    /// The previous holder, if this node got the VIP although its ports had failed during its last
+    /// hold, and they fail the path checks again without having passed. Otherwise `None`.
     pub(super) fn holder_before_failed_try(&self) -> Option<MemberId> {
         if self.has_passed || !self.is_marked() {
             return None;
@@ -357,15 +385,15 @@ impl PathPolicy {
         self.tried_by
     }
 
-    /// Ends the marks, because this node is tried again. `tried_by` is the previous holder if this
-    /// node was marked.
+    /// Forgets the earlier results of the path checks, because this node has just got the VIP.
+    /// `tried_by` is the previous holder if this node's ports had failed during its last hold.
     pub(super) fn begin_hold(
         &mut self,
         tried_by: Option<MemberId>,
         indicators: &VipIndicators,
         context: &Context<'_>,
     ) {
-        self.program_start = ProgramStart::begin(indicators, context);
+        self.program_start = ProgramStart::at_start_of_hold(indicators, context);
         self.tried_by = tried_by;
         self.marks.clear();
         self.explained_by = None;
@@ -380,8 +408,9 @@ impl PathPolicy {
         });
     }
 
-    /// The *grace*: how long the ports of this holder have to fail before that counts.
-    pub(super) fn grace(&self, indicators: &VipIndicators) -> Duration {
+    /// How long the ports of this holder have to fail the path checks before that counts against
+    /// it. The time is longer if a `notify` command or a router has to act before clients arrive.
+    pub(super) fn grace_period(&self, indicators: &VipIndicators) -> Duration {
         if !indicators.moves_externally {
             GRACE
         } else if self.program_start.is_starting() {
@@ -394,17 +423,19 @@ impl PathPolicy {
         }
     }
 
-    /// When the grace of this holder's latest failure ends; `None` without a failure.
+    /// When the present failure of this holder's path checks begins to count against it. `None`
+    /// without a failure.
     pub(super) fn grace_ends_at(&self, indicators: &VipIndicators) -> Option<Time> {
         match self.reachability {
             Reachability::NoFailure => None,
             Reachability::Failing { since } | Reachability::Silent { since, .. } => {
-                Some(since + self.grace(indicators))
+                Some(since + self.grace_period(indicators))
             }
         }
     }
 
-    /// Whether no checked port of this holder has answered for its whole grace, and no client is served.
+    /// Whether this holder should try another node for the VIP: none of its ports has answered a
+    /// path check for the whole grace period, and it has served no client lately.
     pub(super) fn needs_speculative_move(
         &self,
         indicators: &VipIndicators,
@@ -414,12 +445,12 @@ impl PathPolicy {
         let Some(since) = self.reachability.silent_since() else {
             return false;
         };
-        if !self.is_marked() || now < since + self.grace(indicators) {
+        if !self.is_marked() || now < since + self.grace_period(indicators) {
             return false;
         }
         // A client from before the failure shows nothing, and neither does one from long ago.
         let counts_from = (since - CHECK_TIME).max(now - CLIENT_TIME);
-        let last_served = node.paths.last_served(&indicators.addresses);
+        let last_served = node.paths.last_client_served_at(&indicators.addresses);
         last_served.is_none_or(|at| at <= counts_from)
     }
 }

@@ -1,4 +1,5 @@
-//! The indicators *listener* and *port*: what a node measures about the ports of a VIP.
+//! The two measurements (indicators) that a node makes of each port of a VIP: whether a program
+//! listens there (*listener*), and whether the firewall lets the path checks through (*port*).
 
 use std::time::Duration;
 
@@ -8,28 +9,35 @@ use super::faults::{Port, SETTLING_TIME};
 use crate::local::{Context, Sample};
 use crate::model::{Abilities, Indicator, ListenerState, Listeners, VipSettings};
 
-/// How long a port has to fail before that counts. Meanwhile the nodes check each other's ports again.
+/// How long a port has to fail its path checks before that counts against the node. Meanwhile the
+/// nodes check each other's ports again, which shows whether all of them have the failure.
 pub(super) const GRACE: Duration = Duration::from_millis(500);
-/// How long the nodes need to restart the checks of their own addresses after a new failure.
+/// How long the nodes need, after a new failure, to restart the path checks at each other's own
+/// (non-VIP) addresses.
 pub(super) const RESTART_TIME: Duration = Duration::from_millis(100);
 
 /// What a node can measure about one of its ports without holding the VIP.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct PortState {
-    /// The firewall stops the path checks at the node's own address.
+    /// The firewall blocks the other nodes' path checks of this port at the node's own (non-VIP)
+    /// address.
     pub(super) is_closed: bool,
     /// The port is one of `local_ports`, and no program listens there.
     pub(super) lacks_listener: bool,
 }
 
 impl PortState {
-    /// The state of a port on this node.
-    pub(super) fn own(port: &Port, context: &Context<'_>) -> Self {
+    /// Whether `port` is blocked by the firewall or lacks a listening program on this node.
+    pub(super) fn on_this_node(port: &Port, context: &Context<'_>) -> Self {
         let paths = &context.node.paths;
-        Self::of(port, &paths.abilities, &paths.host.listeners)
+        Self::from_checks_and_listeners(port, &paths.abilities, &paths.host.listeners)
     }
 
-    fn of(port: &Port, abilities: &Abilities, listeners: &Listeners) -> Self {
+    fn from_checks_and_listeners(
+        port: &Port,
+        abilities: &Abilities,
+        listeners: &Listeners,
+    ) -> Self {
         let listener = listeners.state_at(port.address);
         let is_closed = match listener {
             // A full accept queue excuses the path checks of its address and port.
@@ -50,17 +58,20 @@ impl PortState {
 /// What the path checks through the VIP show about one port of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ThroughVip {
-    /// This node is a backup, so these checks don't reach it.
+    /// This node is a backup, so the path checks through the VIP don't reach it.
     NotChecked,
-    /// The checks pass, clients arrive, or the holder's grace isn't over.
+    /// The path checks through the VIP pass, clients arrive, or the failure is still within the
+    /// holder's grace period.
     Works,
-    /// The checks have failed for the whole grace, and no client arrives at the port.
+    /// The path checks through the VIP have failed for the whole grace period, and no client
+    /// arrives at the port.
     Fails,
 }
 
-/// The result of the indicator *listener*. `is_expected` is false on a backup whose program may run
-/// only on the holder. A missing listener is then unknown.
-pub(super) fn listener_sample(
+/// The present result of the test whether a program listens at `port`. `is_expected` is false on a
+/// backup whose program may run only on the holder. A missing listener is then unknown instead of
+/// failed.
+pub(super) fn measure_listener(
     port: &Port,
     state: PortState,
     is_expected: bool,
@@ -74,11 +85,12 @@ pub(super) fn listener_sample(
         None
     };
     let indicator = Indicator::Listener(port.address);
-    Sample::continuous(indicator, passes, grace.max(SETTLING_TIME))
+    Sample::from_continuous_state(indicator, passes, grace.max(SETTLING_TIME))
 }
 
-/// The result of the indicator *port*.
-pub(super) fn port_sample(
+/// The present result of the test whether this node's firewall lets clients reach `port`. A closed
+/// port counts as failed only if it is open on another node.
+pub(super) fn measure_port(
     port: &Port,
     state: PortState,
     through_vip: ThroughVip,
@@ -105,7 +117,7 @@ pub(super) fn port_sample(
         GRACE
     };
     let indicator = Indicator::Port(port.service, port.address);
-    let mut sample = Sample::continuous(indicator, passes, settling_time);
+    let mut sample = Sample::from_continuous_state(indicator, passes, settling_time);
     if !state.is_closed && context.node.paths.abilities.awaits_check {
         // A new firewall may have closed the port on all nodes. So an open port is confirmed only
         // after this node has been checked again.
@@ -124,6 +136,8 @@ pub(super) fn is_open_elsewhere(port: &Port, vip: &VipSettings, context: &Contex
         let is_checked = theirs.abilities.closed_ports.is_some();
         // The check of a full port shows nothing about the firewall.
         let is_full = listeners.state_at(port.address) == Some(ListenerState::Full);
-        is_checked && !is_full && !PortState::of(port, &theirs.abilities, listeners).is_closed
+        is_checked
+            && !is_full
+            && !PortState::from_checks_and_listeners(port, &theirs.abilities, listeners).is_closed
     })
 }

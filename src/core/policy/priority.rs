@@ -19,12 +19,13 @@ pub struct Candidacy {
     pub eligible: bool,
 }
 
-/// How a tracked service or check affects a node's candidacy. A greater value is better for the node.
+/// The effect of a tracked service or check on a node's priority or eligibility for a VIP. A
+/// greater value is better for the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Contribution {
     /// The node is ineligible (keepalived's FAULT).
     Ineligible,
-    /// These points are added to the priority. They can be negative.
+    /// A number that is added to the node's priority. It can be negative.
     Points(i32),
 }
 
@@ -37,14 +38,22 @@ impl Contribution {
     }
 }
 
-/// What a tracked service or check contributes to this node's candidacy.
-pub(crate) fn contribution(tracked: Tracked, weight: Weight, services: &Services) -> Contribution {
+/// The present effect of a tracked service or check on this node: points for its priority, or
+/// ineligibility.
+pub(crate) fn current_contribution(
+    tracked: Tracked,
+    weight: Weight,
+    services: &Services,
+) -> Contribution {
     // A service or check that a reload has added is neutral until its first result. Otherwise the
     // reload would make all nodes ineligible at once.
     if services.awaits_first_result(tracked) {
         Contribution::Points(0)
     } else {
-        weight.apply_in_part(services.result(tracked), services.reach(tracked))
+        weight.contribution_with_lost_backends(
+            services.tracked_result(tracked),
+            services.backend_reach(tracked),
+        )
     }
 }
 
@@ -53,9 +62,10 @@ pub(super) fn effective_priority(base: u8, points: i32) -> u8 {
     Candidacy::new(base, [Contribution::Points(points)]).effective_priority
 }
 
-/// The base priority of the destination of a `move`: the highest of all nodes, except that only an
-/// address owner has 255.
-pub(super) fn base_of_destination(own: u8, all: impl Iterator<Item = u8>) -> u8 {
+/// The base priority that a node gets when an operator moves a VIP to it: the highest of its `own`
+/// and those of `all` nodes. Another node's 255 counts as 254, because only an address owner has
+/// 255.
+pub(super) fn base_priority_after_move(own: u8, all: impl Iterator<Item = u8>) -> u8 {
     all.map(|base| base.min(ADDRESS_OWNER - 1))
         .fold(own, u8::max)
 }
@@ -85,65 +95,75 @@ impl Candidacy {
 }
 
 impl Weight {
-    /// Whether a result speaks against a node. A missing result does. The number in a file does only
-    /// if it lowers the priority.
+    /// Whether `result` counts as a failure of the service or check that is tracked with this
+    /// weight. A missing result does. The number in a tracked file does only if it lowers the
+    /// priority or makes the node ineligible.
     pub(super) fn is_failure(self, result: CheckResult) -> bool {
         match result.number {
-            Some(number) => self.multiplied_by(number) < Contribution::Points(0),
+            Some(number) => self.contribution_for_file_number(number) < Contribution::Points(0),
             None => result.verdict.is_up() != Some(!self.reverse),
         }
     }
 
-    /// The contribution of a tracked service or check with this result.
-    pub fn apply(self, result: CheckResult) -> Contribution {
+    /// The effect on a node's priority or eligibility of a service or check that is tracked with
+    /// this weight and has this result. Backends that only this node has lost are ignored.
+    pub fn contribution_for_result(self, result: CheckResult) -> Contribution {
         result.number.map_or_else(
             || self.contribution(result.verdict.is_up()),
-            |number| self.multiplied_by(number),
+            |number| self.contribution_for_file_number(number),
         )
     }
 
-    /// The contribution of a tracked service with this result, on a node with this reach. Each lost
-    /// backend costs its part of the weight, rounded in the node's favour.
-    pub fn apply_in_part(self, result: CheckResult, reach: Reach) -> Contribution {
-        let whole = self.apply(result);
-        if reach.lost == 0 || !self.counts_in_part(result) {
+    /// The effect of a tracked service on the priority of a node that may reach only some of its
+    /// backends. Each backend that `reach` counts as lost costs its part of the weight, rounded in
+    /// the node's favour.
+    pub fn contribution_with_lost_backends(
+        self,
+        result: CheckResult,
+        reach: Reach,
+    ) -> Contribution {
+        let whole = self.contribution_for_result(result);
+        if reach.lost == 0 || !self.is_reduced_by_lost_backends(result) {
             return whole;
         }
         let cost = u32::from(self.weight.unsigned_abs()) * reach.lost / reach.total;
         Contribution::Points(whole.points().saturating_sub_unsigned(cost))
     }
 
-    /// Whether lost backends change the points of a service that is tracked with this weight, and has
-    /// this result. A service without a usable backend has already cost the whole weight.
-    pub fn counts_in_part(self, result: CheckResult) -> bool {
+    /// Whether backends that are down on only this node reduce the points of a service that is
+    /// tracked with this weight and has this result. They don't with weight 0 or `reverse`, or if
+    /// the service has failed and so costs the whole weight already.
+    pub fn is_reduced_by_lost_backends(self, result: CheckResult) -> bool {
         self.weight != 0 && !self.reverse && !self.is_failure(result)
     }
 
-    /// The contribution of a tracked file that contains `number`: the number times the weight, as
-    /// with keepalived's `track_file`.
-    pub fn multiplied_by(self, number: i16) -> Contribution {
+    /// The effect on the priority of a tracked file that contains `number`: the number times the
+    /// weight, as with keepalived's `track_file`. A product of -254 or less makes the node
+    /// ineligible.
+    pub fn contribution_for_file_number(self, number: i16) -> Contribution {
         if self.weight == 0 {
             return self.contribution(Some(number == 0));
         }
-        match i32::from(number) * self.signed() {
+        match i32::from(number) * self.signed_points() {
             ..=-254 => Contribution::Ineligible,
             points => Contribution::Points(points.min(253)),
         }
     }
 
-    /// The contribution while the tracked service or check is `healthy`; `None` while there is no
-    /// result yet.
+    /// The effect of this weight on a node's priority or eligibility, depending on whether the
+    /// tracked service or check is `healthy`. `healthy` is `None` while there is no result yet.
     pub fn contribution(self, healthy: Option<bool>) -> Contribution {
         // A positive weight counts while healthy, a negative one while not.
         match (self.weight, healthy) {
             (0, _) if healthy != Some(!self.reverse) => Contribution::Ineligible,
-            (1.., Some(true)) | (..0, Some(false)) => Contribution::Points(self.signed()),
+            (1.., Some(true)) | (..0, Some(false)) => Contribution::Points(self.signed_points()),
             _ => Contribution::Points(0),
         }
     }
 
-    /// The points of a weight that counts. `reverse` changes only their sign.
-    fn signed(self) -> i32 {
+    /// The points that this weight adds to the priority while it applies: the weight, negated with
+    /// `reverse`.
+    fn signed_points(self) -> i32 {
         let weight = i32::from(self.weight);
         if self.reverse { -weight } else { weight }
     }
@@ -204,7 +224,8 @@ mod tests {
             (20, true, false, 3, 4, Points(0)),
         ] {
             let weight = Weight { weight, reverse };
-            let found = weight.apply_in_part(Some(is_healthy).into(), Reach { total, lost });
+            let found = weight
+                .contribution_with_lost_backends(Some(is_healthy).into(), Reach { total, lost });
             assert_eq!(found, expected, "{weight:?} {is_healthy} {lost} {total}");
         }
     }

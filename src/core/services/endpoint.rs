@@ -16,7 +16,7 @@ use crate::model::{
 pub(crate) struct CheckRun<'a> {
     /// The address that was checked; `None` if the backend's name has none yet.
     pub(crate) address: Option<SocketAddr>,
-    /// `None` if the check has succeeded.
+    /// Why the health check has failed; `None` if it has succeeded.
     pub(crate) failure: Option<&'a CheckFailure>,
     /// From the start of the check to its end.
     pub(crate) time: Range<Time>,
@@ -43,7 +43,8 @@ impl CheckRun<'_> {
     }
 }
 
-/// One address of a backend.
+/// One address of a backend, with its health on this node. A backend with a DNS name can have
+/// several.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Endpoint {
@@ -59,31 +60,35 @@ pub struct Endpoint {
     /// A client's connect has been overdue since the last successful health check or connection. Other
     /// endpoints are preferred, but that is no failure.
     pub(super) is_overdue: bool,
-    /// When a client has last been connected although the endpoint was ejected or overdue.
+    /// When a client was last connected to this address although an earlier connect had failed or
+    /// been overdue.
     connected_at: Time,
     /// When the first and the last client's connect have failed, since one has succeeded or the endpoint
     /// has come up. The status reports them, and no decision depends on them.
     failed_connects: Option<(Time, Time)>,
     pub(super) steadiness: Steadiness,
-    /// The health checks have counted the endpoint as up before their latest result.
+    /// The health checks have counted this address as up at some time before their latest result.
     was_up: bool,
     /// The last health check failed.
     pub(super) last_check_failed: bool,
     /// Why the latest failed health check has failed, or why the agent reports the endpoint as
     /// down.
     failure: Option<Box<CheckFailure>>,
-    /// When the latest health check or client's connection began, if it has failed or the agent
-    /// refuses clients.
+    /// When the latest health check or client's connection to this address began, if that has
+    /// failed or the backend's agent allows no clients. Otherwise `None`.
     pub(super) failed_at: Option<Time>,
     /// How many health checks in a row have had the same result as the last one, without extra
     /// checks that have failed.
     equal_results: u32,
-    /// When the first health check of that row ended; `None` before the first check.
+    /// When the first health check of the present series of equal results ended; `None` before the
+    /// first check.
     equal_since: Option<Time>,
     /// When the latest failed health check ended.
     last_failure_at: Time,
-    /// A health check of this endpoint has ended since the current round of checks started.
-    pub(super) checked_in_round: bool,
+    /// A health check of this address has ended since the current sweep (one check of every
+    /// backend) began. The field's name is part of the state that an upgrade passes on.
+    #[serde(rename = "checked_in_round")] // The name in the saved state of version 0.6.0.
+    pub(super) checked_in_sweep: bool,
     /// The next time that the endpoint comes up, it begins with a slow start.
     is_cold: bool,
     /// How many of the [`STEPS`] of its slow start the endpoint has reached.
@@ -95,9 +100,11 @@ pub struct Endpoint {
 /// In a slow start, the share of an endpoint grows to its full size in this many equal steps.
 const STEPS: u32 = 10;
 
-/// An endpoint keeps refusing clients if all their connects have failed for this long.
+/// A backend's address is reported as refusing clients when all their connects have failed for this
+/// long.
 const REFUSAL_TIME: Duration = Duration::from_secs(10);
-/// A failed connect counts for this long. Without a further client, nothing would show the repair.
+/// How long a client's failed connect to a backend's address is remembered. It has to expire,
+/// because without a further client nothing would show a repair.
 const REFUSAL_COUNTS_FOR: Duration = Duration::from_secs(60);
 
 impl Default for Endpoint {
@@ -120,7 +127,7 @@ impl Default for Endpoint {
             equal_results: 0,
             equal_since: None,
             last_failure_at: Time::ZERO,
-            checked_in_round: false,
+            checked_in_sweep: false,
             is_cold: false,
             step: STEPS,
             next_step_at: None,
@@ -143,7 +150,7 @@ impl Endpoint {
     }
 
     /// Returns this endpoint with the address, priority and share that a DNS lookup has found.
-    pub(super) fn resolved(
+    pub(super) fn with_resolved_address(
         self,
         ResolvedAddress {
             address,
@@ -167,9 +174,9 @@ impl Endpoint {
     pub(super) fn record_check(&mut self, run: &CheckRun<'_>, slow_start: Duration) {
         let success = run.failure.is_none();
         let counts = success || !run.is_extra || self.health.verdict() != Verdict::Up;
-        self.record_failure(run.failure);
+        self.record_failure_reason(run.failure);
         self.was_up = self.has_been_up();
-        self.checked_in_round = true;
+        self.checked_in_sweep = true;
         if self.last_check_failed == success {
             self.equal_results = 0;
             self.equal_since = None;
@@ -180,7 +187,9 @@ impl Endpoint {
         }
         self.last_check_failed = !success;
         self.steadiness.record(run);
-        let has_no_reply = run.failure.is_some_and(|failure| !failure.is_reply());
+        let has_no_reply = run
+            .failure
+            .is_some_and(|failure| !failure.is_unexpected_reply());
         if self.is_overdue && has_no_reply && self.connected_at <= run.time.start {
             // The client's connect was more than late: the check has failed, too, and no other client
             // has been connected meanwhile.
@@ -194,7 +203,7 @@ impl Endpoint {
             self.ejected = false;
             self.is_overdue = false;
         }
-        if !self.health.record(success) {
+        if !self.health.record_result(success) {
             return;
         }
         let is_up = self.verdict() == Verdict::Up;
@@ -207,7 +216,7 @@ impl Endpoint {
         self.next_step_at = starts_slowly.then(|| run.time.end + slow_start / (STEPS - 1));
     }
 
-    pub(super) fn record_failure(&mut self, failure: Option<&CheckFailure>) {
+    pub(super) fn record_failure_reason(&mut self, failure: Option<&CheckFailure>) {
         if let Some(failure) = failure {
             self.failure = Some(Box::new(failure.clone()));
         }
@@ -224,10 +233,10 @@ impl Endpoint {
 
     /// Whether a health check has passed and would change nothing, so that it needn't be recorded.
     pub(super) fn is_unchanged_by(&self, run: &CheckRun<'_>, settings: &BackendSettings) -> bool {
-        self.steadiness.is_usual(run)
+        self.steadiness.has_passed_in_usual_time(run)
             && !self.last_check_failed
-            && self.is_confirmed(settings)
-            && self.checked_in_round
+            && self.is_verdict_confirmed(settings)
+            && self.checked_in_sweep
             && !self.is_avoided()
             && self.health.is_up_without_failure()
     }
@@ -243,18 +252,19 @@ impl Endpoint {
     }
 
     /// When the next step of the slow start is due; `None` without a slow start.
-    pub(super) fn next_step_at(&self) -> Option<Time> {
+    pub(super) fn next_slow_start_step_at(&self) -> Option<Time> {
         self.next_step_at
     }
 
-    /// Ejects the endpoint until its next successful health check. Returns `false` if it already
-    /// was.
+    /// Ejects this address after a client's failed connection: other addresses are preferred until
+    /// its next successful health check or connection. Returns `false` if it was ejected already.
     pub(super) fn eject(&mut self) -> bool {
         !std::mem::replace(&mut self.ejected, true)
     }
 
-    /// Records that a client has been connected. Real clients outweigh an earlier failure.
-    pub(super) fn record_connection(&mut self, now: Time) {
+    /// Records that a client has been connected to this address. That ends the effects of earlier
+    /// failed or overdue connects.
+    pub(super) fn record_successful_connect(&mut self, now: Time) {
         self.ejected = false;
         self.is_overdue = false;
         self.connected_at = now;
@@ -274,13 +284,13 @@ impl Endpoint {
     }
 
     /// Whether the latest client's connect has failed, at most a minute ago.
-    pub fn has_refused(&self, now: Time) -> bool {
+    pub fn has_recent_failed_connect(&self, now: Time) -> bool {
         self.recent_failed_connects(now).is_some()
     }
 
     /// Whether all clients' connects have failed for 10 s, however few they were, at a port that the
     /// health check doesn't test. A check of the clients' port shows the failure or the repair itself.
-    pub fn keeps_refusing(&self, settings: &BackendSettings, now: Time) -> bool {
+    pub fn keeps_refusing_clients(&self, settings: &BackendSettings, now: Time) -> bool {
         let Some((first, last)) = self.recent_failed_connects(now) else {
             return false;
         };
@@ -289,7 +299,7 @@ impl Endpoint {
 
     /// Whether a successful connect of a client would change the endpoint, so that the proxy has to
     /// report it.
-    pub(super) fn awaits_connection(&self) -> bool {
+    pub(super) fn needs_report_of_next_connect(&self) -> bool {
         self.is_avoided() || self.failed_connects.is_some()
     }
 
@@ -310,7 +320,7 @@ impl Endpoint {
         self.failed_connects = None;
         self.ejected = false;
         self.is_overdue = false;
-        self.set_cold();
+        self.require_slow_start();
     }
 
     /// Marks the endpoint as down until it has passed `rise` health checks. The successes of the
@@ -320,39 +330,42 @@ impl Endpoint {
         self.health.set_down(
             replaced
                 .into_iter()
-                .map(|old| old.health.successes())
+                .map(|old| old.health.successes_towards_rise())
                 .max()
                 .unwrap_or(0),
         );
-        self.set_cold();
+        self.require_slow_start();
     }
 
-    pub(super) fn set_cold(&mut self) {
+    pub(super) fn require_slow_start(&mut self) {
         self.is_cold = true;
     }
 
     /// The factor by which slow start and agent scale the endpoint's share of new connections.
     /// Normally 1.
-    pub(super) fn part(&self) -> f64 {
+    pub(super) fn share_factor(&self) -> f64 {
         f64::from(self.step) / f64::from(STEPS) * f64::from(self.advice.percent) / 100.0
     }
 
-    /// Whether the endpoint is reached and accepts new connections.
-    pub(super) fn is_used(&self) -> bool {
-        self.is_reached() && self.accepts_connections()
+    /// Whether this address can get new connections: it is up, isn't ejected by a client's failed
+    /// connection, and its agent check allows them.
+    pub(super) fn is_usable(&self) -> bool {
+        self.is_reached() && self.is_allowed_by_agent()
     }
 
     /// Whether the endpoint's agent allows new connections. Without an agent they are allowed.
-    pub(super) fn accepts_connections(&self) -> bool {
+    pub(super) fn is_allowed_by_agent(&self) -> bool {
         self.advice.percent > 0
     }
 
-    /// The address; `None` until the backend's name has been resolved.
+    /// The IP address and port of this endpoint; `None` until the backend's DNS name has been
+    /// resolved.
     pub fn address(&self) -> Option<SocketAddr> {
         self.address
     }
 
-    /// The verdict of this node's health checks and of the agent.
+    /// Whether this address counts as up, down or unknown on this node. It is down if the health
+    /// checks find that, or if they pass and the backend's agent reports it as down.
     pub fn verdict(&self) -> Verdict {
         match self.health.verdict() {
             Verdict::Up if self.advice.is_down => Verdict::Down,
@@ -370,7 +383,8 @@ impl Endpoint {
         self.was_up || self.health.verdict() == Verdict::Up
     }
 
-    /// Whether this node reaches the endpoint: it is up and not ejected.
+    /// Whether this node reaches the address: it is up, and isn't ejected by a client's failed
+    /// connection.
     pub fn is_reached(&self) -> bool {
         self.verdict() == Verdict::Up && !self.ejected
     }
@@ -378,7 +392,7 @@ impl Endpoint {
     /// Whether the latest `rise` health checks have all succeeded, or the latest `fall` have all
     /// failed. Then the verdict doesn't depend on when this node began to check, so every node with
     /// these results has the same one.
-    pub(super) fn is_confirmed(&self, settings: &BackendSettings) -> bool {
+    pub(super) fn is_verdict_confirmed(&self, settings: &BackendSettings) -> bool {
         self.equal_results
             >= if self.last_check_failed {
                 settings.fall
@@ -387,19 +401,23 @@ impl Endpoint {
             }
     }
 
-    /// Whether the last health check has failed, and is not the only sign that clients fail.
+    /// Whether the last health check of this address has failed, and clients fail there too: it is
+    /// down or ejected, or repeated checks get no reply at the clients' port.
     ///
-    /// A server that is about to stop often fails its checks on purpose, and serves its clients until
-    /// it is marked as down. So failed checks alone count only if they get no reply at the clients' port.
-    pub(super) fn keeps_failing(&self, settings: &BackendSettings) -> bool {
-        let has_replied = self.failure.as_deref().is_some_and(CheckFailure::is_reply);
+    /// A failed check alone isn't enough. A server that is about to stop often fails its checks on
+    /// purpose, and serves its clients until it is marked as down.
+    pub(super) fn fails_checks_and_clients(&self, settings: &BackendSettings) -> bool {
+        let has_replied = self
+            .failure
+            .as_deref()
+            .is_some_and(CheckFailure::is_unexpected_reply);
         let would_client_fail = !has_replied && !settings.has_indirect_check;
         let is_repeated = self.equal_results > 1;
         self.last_check_failed && (self.has_failed() || is_repeated && would_client_fail)
     }
 
-    /// Whether the latest health checks have all failed, and the first and the last of them are this far
-    /// apart.
+    /// Whether the present series of failed health checks spans at least `time`, from its first
+    /// check to its last. False if the latest check has passed.
     pub(super) fn has_failed_for(&self, time: Duration) -> bool {
         let is_long = |since| self.last_failure_at >= since + time;
         self.last_check_failed && self.equal_since.is_some_and(is_long)
@@ -410,7 +428,7 @@ impl Endpoint {
         !self.last_check_failed && self.equal_since.is_some_and(|since| since <= time)
     }
 
-    /// Whether the endpoint is down or ejected.
+    /// Whether this address is down, or ejected by a client's failed connection.
     pub(super) fn has_failed(&self) -> bool {
         self.verdict() == Verdict::Down || self.ejected
     }

@@ -15,7 +15,7 @@ use crate::model::{
     ServiceSettings, Verdict,
 };
 
-/// The address of a target whose name is not resolved yet.
+/// The placeholder address of a backend whose DNS name is not resolved yet.
 const UNRESOLVED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// The backends that may receive new connections, per service. A service without an entry has none.
@@ -35,15 +35,16 @@ pub struct Pool {
     /// The addresses to which a client's connect has failed or been overdue. The proxy reports each
     /// successful connect to one of them.
     pub avoided: BTreeSet<EndpointId>,
-    /// A backend hasn't been checked yet. Clients without another backend wait for its first
-    /// result.
+    /// At least one of the pool's backends has had no health check yet. Clients without another
+    /// backend wait for its first result.
     pub has_unchecked: bool,
     /// The health checks have marked all backends as down. New clients don't wait.
     pub is_down: bool,
-    /// The state of each address of each backend, for the connections that it has already.
+    /// For each address of each backend: whether its open connections stay or end.
     #[serde(with = "as_pairs")]
     pub endpoints: BTreeMap<EndpointId, EndpointState>,
-    /// TCP connections to a lost endpoint are closed: `when_backend_down = "close"`.
+    /// The proxy closes the TCP connections to a backend address that is down, in maintenance or
+    /// removed: `when_backend_down = "close"`.
     pub closes_lost: bool,
     /// How long the health checks may need to mark the backends in use as down, so that another one
     /// replaces them. The proxy retries a client's connection for that long. Zero if there is no
@@ -68,37 +69,39 @@ mod as_pairs {
     }
 }
 
-/// What becomes of the open connections of an endpoint. The best case comes first.
+/// What happens to the open connections to one address of a backend. The best case comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum EndpointState {
-    /// Connections and UDP sessions stay.
+    /// The backend's address is in service, so its TCP connections and UDP sessions stay.
     Alive,
     /// The endpoint is down, in maintenance or removed. UDP sessions leave it, and TCP connections
     /// are closed with [`Pool::closes_lost`].
     Lost,
-    /// The endpoint is a backup, and an earlier backend has returned. Its connections are closed.
+    /// The address belongs to a backup backend, and a backend that comes before it is up again. The
+    /// connections to the address are closed.
     Replaced,
 }
 
 impl Pool {
-    /// The state of the endpoint that a connection uses. A reload can rename a backend, so an
-    /// unknown one has the best state of the backends at its address.
-    pub fn state_of(&self, endpoint: EndpointId) -> EndpointState {
+    /// Whether the open connections to a backend's address stay or end. A reload can rename a
+    /// backend, so an unknown one gets the best state of the backends at the same address.
+    pub fn endpoint_state(&self, endpoint: EndpointId) -> EndpointState {
         let known = self.endpoints.get(&endpoint).copied();
-        known.unwrap_or_else(|| self.state_at(endpoint.address))
+        known.unwrap_or_else(|| self.state_at_address(endpoint.address))
     }
 
-    /// The best state of the backends at `address`. `Lost` if there is none, because no health
-    /// check would notice that the server is down.
-    pub fn state_at(&self, address: SocketAddr) -> EndpointState {
+    /// Whether the open connections to `address` stay or end: the best state of the backends at
+    /// that address. `Lost` if there is none, because no health check would notice that the server
+    /// is down.
+    pub fn state_at_address(&self, address: SocketAddr) -> EndpointState {
         let first = EndpointId::new(address, BackendId(0));
         let last = EndpointId::new(address, BackendId(u64::MAX));
         let states = self.endpoints.range(first..=last).map(|(_, state)| *state);
         states.min().unwrap_or(EndpointState::Lost)
     }
 
-    /// Whether the TCP connections of an endpoint in this state are closed.
-    pub fn closes(&self, state: EndpointState) -> bool {
+    /// Whether the proxy closes the TCP connections to a backend's address that is in this state.
+    pub fn closes_connections_in(&self, state: EndpointState) -> bool {
         match state {
             EndpointState::Alive => false,
             EndpointState::Lost => self.closes_lost,
@@ -106,11 +109,12 @@ impl Pool {
         }
     }
 
-    /// Replaces an old daemon's pool of `service` by that of the `running` daemon.
+    /// Replaces this pool of `service` by that of the `running` daemon. An old daemon does that
+    /// after an upgrade, while it finishes its connections.
     ///
     /// If the running daemon lacks the service, waiting clients get no backend. A reload may have
     /// renamed the service, so open connections stay at each address that any service still has.
-    pub fn follow(&mut self, service: ServiceId, running: &Pools) {
+    pub fn update_from_running_daemon(&mut self, service: ServiceId, running: &Pools) {
         let mut next = running.get(&service).cloned().unwrap_or_else(|| {
             let endpoints = running.values().flat_map(|pool| &pool.endpoints);
             let alive = endpoints.filter(|(_, state)| **state != EndpointState::Lost);
@@ -129,7 +133,8 @@ impl Pool {
         *self = next;
     }
 
-    /// The backends of [`endpoints_in_use`](Self::endpoints_in_use).
+    /// The backends that a new client may be sent to; see
+    /// [`endpoints_in_use`](Self::endpoints_in_use).
     pub fn backends_in_use(&self) -> BTreeSet<BackendId> {
         let endpoints = self.endpoints_in_use().into_iter();
         endpoints.map(|id| id.backend).collect()
@@ -146,18 +151,21 @@ impl Pool {
         }
     }
 
-    /// [`Balance::waits_for_verdict`], unless the backends in use have no health check.
-    pub fn waits_for_verdict(&self) -> bool {
-        self.balance.waits_for_verdict() && !self.verdict_time.is_zero()
+    /// Whether a client whose connect has failed stays with its backend until the health check
+    /// marks that backend as down. This is [`Balance::keeps_backend_until_marked_down`], unless the backends in
+    /// use have no health check or no other backend could replace them.
+    pub fn retries_until_backend_is_down(&self) -> bool {
+        self.balance.keeps_backend_until_marked_down() && !self.verdict_time.is_zero()
     }
 
-    /// The endpoints that a new client may be sent to. If it waits for a verdict, the list ends with
-    /// the first one that has no connection limit.
+    /// The backend addresses that a new client may be sent to. If clients stay with the first
+    /// backend until it is marked as down (`balance = "first"`), the addresses after the first one
+    /// without a connection limit are left out.
     pub fn endpoints_in_use(&self) -> BTreeSet<EndpointId> {
-        self.reachable_endpoints(self.waits_for_verdict())
+        self.selectable_endpoints(self.retries_until_backend_is_down())
     }
 
-    fn reachable_endpoints(&self, waits_for_verdict: bool) -> BTreeSet<EndpointId> {
+    fn selectable_endpoints(&self, waits_for_verdict: bool) -> BTreeSet<EndpointId> {
         let mut in_use = BTreeSet::new();
         for target in self.targets.iter().chain(&self.fallback) {
             in_use.insert(target.endpoint());
@@ -172,7 +180,7 @@ impl Pool {
 /// An address of a backend that may receive new connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolTarget {
-    /// The backend's id.
+    /// The id of the backend to which this address belongs.
     pub backend: BackendId,
     /// Where the backend listens.
     pub address: SocketAddr,
@@ -192,7 +200,8 @@ pub struct PoolTarget {
 }
 
 impl PoolTarget {
-    /// A checked target without a connection limit or a PROXY header.
+    /// Creates a target whose health check has a result, without a connection limit or a PROXY
+    /// header.
     pub fn new(backend: BackendId, address: SocketAddr, weight: u16) -> Self {
         Self {
             backend,
@@ -205,7 +214,7 @@ impl PoolTarget {
         }
     }
 
-    /// The backend and its address.
+    /// The id of this target: the pair of its address and its backend.
     pub fn endpoint(&self) -> EndpointId {
         EndpointId::new(self.address, self.backend)
     }
@@ -214,7 +223,7 @@ impl PoolTarget {
 impl Service {
     /// The groups of backends that get clients together, in the order of their use: first all
     /// regular backends, and then each backup on its own.
-    fn groups(&self) -> impl Iterator<Item = Vec<&Backend>> {
+    fn backend_groups_in_failover_order(&self) -> impl Iterator<Item = Vec<&Backend>> {
         let (backups, others): (Vec<_>, Vec<_>) = self
             .backends()
             .iter()
@@ -222,15 +231,16 @@ impl Service {
         std::iter::once(others).chain(backups.into_iter().map(|backup| vec![backup]))
     }
 
-    /// Builds the pool from the first group that has a backend that is up or unchecked. A backend
+    /// Builds the pool: the backends that get the service's new clients. These are the regular
+    /// backends if one of them is up or unchecked, and otherwise the first such backup. A backend
     /// that a failed connection has ejected still counts as up. Otherwise one client would go to a
     /// backup and stay there, and a database would have two writers.
-    pub(crate) fn pool(&self, settings: &ServiceSettings) -> Pool {
+    pub(crate) fn build_pool(&self, settings: &ServiceSettings) -> Pool {
         let balance = settings.balance;
-        let mut groups = self.groups();
+        let mut groups = self.backend_groups_in_failover_order();
         let chosen = groups
             .by_ref()
-            .map(|group| pool_of(&group, settings))
+            .map(|group| build_pool_from_backends(&group, settings))
             .find(|pool| {
                 !pool.targets.is_empty() || !pool.fallback.is_empty() || pool.has_unchecked
             })
@@ -246,20 +256,21 @@ impl Service {
         };
         let backends = || self.backends().iter();
         let mut ready = backends()
-            .filter(|backend| backend.admin() == AdminState::Ready)
+            .filter(|backend| backend.admin_state() == AdminState::Ready)
             .peekable();
         // When a UDP backend's port is closed, only one session per second gets the ICMP error,
         // which ejects the address. So the other sessions leave an ejected address too, if there is
         // another one.
         let is_ejected =
             |endpoint: &Endpoint| endpoint.verdict() == Verdict::Up && !endpoint.is_reached();
-        let leaves_ejected =
-            settings.is_udp && !balance.waits_for_verdict() && !chosen.targets.is_empty();
+        let leaves_ejected = settings.is_udp
+            && !balance.keeps_backend_until_marked_down()
+            && !chosen.targets.is_empty();
         let mut endpoints = BTreeMap::new();
         let mut avoided = BTreeSet::new();
         for backend in backends() {
             for endpoint in backend.endpoints() {
-                let is_lost = backend.admin() == AdminState::Maint
+                let is_lost = backend.admin_state() == AdminState::Maint
                     || endpoint.verdict() == Verdict::Down
                     || leaves_ejected && is_ejected(endpoint);
                 let state = match (is_lost, replaced.contains(&backend.id())) {
@@ -271,14 +282,14 @@ impl Service {
                     .address()
                     .map(|address| EndpointId::new(address, backend.id()));
                 endpoints.extend(id.zip(Some(state)));
-                if endpoint.awaits_connection() {
+                if endpoint.needs_report_of_next_connect() {
                     avoided.extend(id);
                 }
             }
         }
         Pool {
             balance,
-            verdict_time: self.verdict_time(&chosen),
+            verdict_time: self.time_to_mark_backends_down(&chosen),
             endpoints,
             avoided,
             is_down: ready.peek().is_some()
@@ -288,17 +299,18 @@ impl Service {
         }
     }
 
-    /// Calculates [`Pool::verdict_time`]. Even a backend that is down counts as a possible
-    /// replacement, because a database replica fails its check until it is promoted.
-    fn verdict_time(&self, pool: &Pool) -> Duration {
-        let endpoints = pool.reachable_endpoints(pool.balance.waits_for_verdict());
+    /// Calculates [`Pool::verdict_time`]: how long the health checks may need to mark the backends
+    /// in use as down, or zero if no backend could replace them. Even a backend that is down counts
+    /// as a possible replacement, because a database replica fails its check until it is promoted.
+    fn time_to_mark_backends_down(&self, pool: &Pool) -> Duration {
+        let endpoints = pool.selectable_endpoints(pool.balance.keeps_backend_until_marked_down());
         let in_use: BTreeSet<_> = endpoints.into_iter().map(|id| id.backend).collect();
         let (used, others): (Vec<_>, Vec<_>) = self
             .backends()
             .iter()
             .partition(|backend| in_use.contains(&backend.id()));
         let may_replace =
-            |backend: &&Backend| backend.admin() == AdminState::Ready && backend.weight() > 0;
+            |backend: &&Backend| backend.admin_state() == AdminState::Ready && backend.weight() > 0;
         // A sticky client uses one target, so each other one can replace it.
         let has_next_target =
             pool.balance.is_sticky() && pool.targets.len() + pool.fallback.len() > 1;
@@ -309,33 +321,39 @@ impl Service {
         times.max().unwrap_or_default()
     }
 
-    /// For a service with one writer: whether `holder` sends clients to another group of backends
-    /// than this node would. `false` while either node lacks a verdict.
-    pub(crate) fn has_other_writer(&self, settings: &ServiceSettings, holder: MemberId) -> bool {
+    /// Whether the VIP's `holder` sends clients to other backends than this node would, for example
+    /// to a backup instead of the primary. Only for a service that allows one writer, which is one
+    /// that closes connections both when a backend goes down and when one returns. `false` while
+    /// either node lacks a verdict.
+    pub(crate) fn holder_uses_other_backends(
+        &self,
+        settings: &ServiceSettings,
+        holder: MemberId,
+    ) -> bool {
         if !(settings.closes_when_backend_down && settings.closes_when_backend_returns) {
             return false;
         }
         let group_in_use = |verdict: &dyn Fn(&Backend) -> Verdict| {
             let has = |group: &[&Backend], wanted| {
                 group.iter().any(|backend| {
-                    backend.admin() == AdminState::Ready && verdict(backend) == wanted
+                    backend.admin_state() == AdminState::Ready && verdict(backend) == wanted
                 })
             };
-            let mut groups = self.groups().enumerate();
+            let mut groups = self.backend_groups_in_failover_order().enumerate();
             let (index, group) = groups
                 .find(|(_, group)| has(group, Verdict::Up) || has(group, Verdict::Unknown))?;
             has(&group, Verdict::Up).then_some(index)
         };
         let own = group_in_use(&Backend::verdict);
-        let theirs = group_in_use(&|backend| backend.views().get(holder));
+        let theirs = group_in_use(&|backend| backend.member_verdicts().get(holder));
         own.zip(theirs).is_some_and(|(own, theirs)| own != theirs)
     }
 }
 
-fn pool_of(backends: &[&Backend], service: &ServiceSettings) -> Pool {
+fn build_pool_from_backends(backends: &[&Backend], service: &ServiceSettings) -> Pool {
     let balance = service.balance;
     let instances = if balance.needs_client_address() {
-        number_instances(backends)
+        number_endpoints_per_ip(backends)
     } else {
         BTreeMap::new()
     };
@@ -364,10 +382,12 @@ fn pool_of(backends: &[&Backend], service: &ServiceSettings) -> Pool {
                     is_unchecked: false,
                 }]
             }
-            _ if balance.needs_client_address() => hashed_parts(backend, service.is_udp),
-            _ => parts(backend, balance),
+            _ if balance.needs_client_address() => {
+                split_weight_for_source_hash(backend, service.is_udp)
+            }
+            _ => split_weight_among_addresses(backend, balance),
         };
-        let mut last_resorts = backend.last_resorts();
+        let mut last_resorts = backend.fallback_addresses();
         last_resorts.retain(|address| parts.iter().all(|part| part.address != *address));
         fallback.extend(last_resorts.into_iter().map(target));
         for part in parts {
@@ -383,7 +403,7 @@ fn pool_of(backends: &[&Backend], service: &ServiceSettings) -> Pool {
     }
     Pool {
         balance,
-        targets: with_whole_weights(&targets, balance),
+        targets: scale_weights_to_integers(&targets, balance),
         fallback,
         has_unchecked,
         ..Pool::default()
@@ -401,15 +421,15 @@ struct Part {
 ///
 /// With `balance = "first"` unchecked addresses stay in the list, so that it doesn't matter which
 /// check ends first. An ejected address stays, too.
-fn parts(backend: &Backend, balance: Balance) -> Vec<Part> {
-    let keeps_places = balance.is_sticky() && backend.admin() == AdminState::Ready;
+fn split_weight_among_addresses(backend: &Backend, balance: Balance) -> Vec<Part> {
+    let keeps_places = balance.is_sticky() && backend.admin_state() == AdminState::Ready;
     let is_unchecked = |endpoint: &Endpoint| keeps_places && endpoint.verdict() == Verdict::Unknown;
-    let mut checked = backend.targets();
+    let mut checked = backend.weighted_addresses();
     let endpoints = backend.endpoints().iter();
-    if balance.waits_for_verdict() {
+    if balance.keeps_backend_until_marked_down() {
         checked.extend(
             backend
-                .last_resorts()
+                .fallback_addresses()
                 .into_iter()
                 .map(|address| (address, 1.0)),
         );
@@ -437,15 +457,17 @@ fn parts(backend: &Backend, balance: Balance) -> Vec<Part> {
     endpoints.filter_map(part).collect()
 }
 
-/// The result of [`parts`] for `balance = "source"`. An address keeps its clients while it is
-/// unchecked or ejected. Only UDP leaves an ejected one, because most sessions don't get the ICMP
-/// error. An address that is down doesn't pass its fraction on to the others: they would draw
-/// clients from healthy servers.
-fn hashed_parts(backend: &Backend, is_udp: bool) -> Vec<Part> {
+/// Divides a backend's weight among its addresses, like [`split_weight_among_addresses`], but for
+/// `balance = "source"`.
+///
+/// An address keeps its clients while it is unchecked, or ejected by a failed connection. Only UDP
+/// leaves an ejected one, because most sessions don't get the ICMP error. An address that is down
+/// doesn't pass its fraction on to the others: they would draw clients from healthy servers.
+fn split_weight_for_source_hash(backend: &Backend, is_udp: bool) -> Vec<Part> {
     let has_clients = |endpoint: &&Endpoint| match endpoint.verdict() {
-        _ if backend.admin() != AdminState::Ready => false,
-        Verdict::Up if is_udp => endpoint.is_used(),
-        Verdict::Up => endpoint.accepts_connections(),
+        _ if backend.admin_state() != AdminState::Ready => false,
+        Verdict::Up if is_udp => endpoint.is_usable(),
+        Verdict::Up => endpoint.is_allowed_by_agent(),
         Verdict::Unknown => true,
         Verdict::Down => false,
     };
@@ -462,7 +484,7 @@ fn hashed_parts(backend: &Backend, is_udp: bool) -> Vec<Part> {
         .sum();
     let part = |endpoint: &Endpoint| {
         let address = endpoint.address().unwrap_or(UNRESOLVED);
-        let fraction = f64::from(endpoint.share) / shares * endpoint.part();
+        let fraction = f64::from(endpoint.share) / shares * endpoint.share_factor();
         Part {
             address,
             fraction,
@@ -472,9 +494,9 @@ fn hashed_parts(backend: &Backend, is_udp: bool) -> Vec<Part> {
     preferred.filter(has_clients).map(part).collect()
 }
 
-/// The [`PoolTarget::instance`] of each endpoint. Those that are down count too, so that the others
-/// keep their numbers.
-fn number_instances(backends: &[&Backend]) -> BTreeMap<EndpointId, u16> {
+/// Numbers the backend addresses that share an IP address, from 0; see [`PoolTarget::instance`].
+/// Those that are down count too, so that the others keep their numbers.
+fn number_endpoints_per_ip(backends: &[&Backend]) -> BTreeMap<EndpointId, u16> {
     let mut counts = BTreeMap::<IpAddr, u16>::new();
     let mut instances = BTreeMap::new();
     for backend in backends {
@@ -488,7 +510,7 @@ fn number_instances(backends: &[&Backend]) -> BTreeMap<EndpointId, u16> {
 }
 
 /// Scales fractional weights to integers, which the proxy needs.
-fn with_whole_weights(targets: &[(PoolTarget, f64)], balance: Balance) -> Vec<PoolTarget> {
+fn scale_weights_to_integers(targets: &[(PoolTarget, f64)], balance: Balance) -> Vec<PoolTarget> {
     /// The largest weight after scaling. 240 has many divisors, so that a backend with two to six
     /// addresses gets exactly as many connections as one with one address.
     const LARGEST: f64 = 240.0;
@@ -554,9 +576,9 @@ mod tests {
                 let run = CheckRun::regular(Some(address), success, Time::ZERO);
                 service.record_check(position, &run, me);
             }
-            service.record_views(holder, &verdicts);
+            service.record_member_verdicts(holder, &verdicts);
             assert_eq!(
-                service.has_other_writer(settings, holder),
+                service.holder_uses_other_backends(settings, holder),
                 expected,
                 "{verdicts:?}"
             );

@@ -1,7 +1,8 @@
 //! The backends that a node has *lost*, and the part of a service that it still reaches.
 //!
-//! A backend is lost on a node when all its checks there have failed for 15 s, while another running
-//! node is steady for it. The node still serves with its other backends, so no extra checks hurry this.
+//! A backend is lost on a node when all its checks there have failed for 15 s, while another
+//! running node is *steady* for it: no check of it has failed or been late there for five minutes.
+//! The node still serves with its other backends, so no extra checks hurry this.
 //!
 //! The health views show which backends are down on only some nodes. A node that is steady for such a
 //! backend advertises that. So the advertisements of nodes that agree have nothing about backends.
@@ -12,36 +13,43 @@ use super::{Backend, Service};
 use crate::members::Members;
 use crate::model::{AdminState, BackendSet, CheckFailure, MemberId, Time, Verdict};
 
-/// How long all checks of a backend have to fail on one node, and pass on another, for a loss.
+/// How long all health checks of a backend have to fail on one node, and pass on another, before
+/// the backend counts as lost on the first node. That can lower its priority.
 pub(super) const LOSS_TIME: Duration = Duration::from_secs(15);
 
-/// How many of a service's backends a node reaches. Only those count that would get clients on some node.
+/// How many of a service's backends would get clients on some node, and how many of these one node
+/// has *lost*: their health checks keep failing there while they pass on another node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reach {
-    /// The backends that count, including the lost ones. It may be 0 if none is lost.
+    /// The number of the service's backends that would get clients on some node, including the lost
+    /// ones. It may be left at 0 if none is lost.
     pub total: u32,
-    /// The backends that the node has lost; `total` at most.
+    /// The number of backends whose checks keep failing on the node while they pass on another;
+    /// `total` at most.
     pub lost: u32,
 }
 
-/// The other running nodes, whose views and advertisements decide about this node's losses.
+/// The other running nodes. Their verdicts and advertisements show which backends are down only on
+/// this node.
 #[derive(Clone, Copy)]
 pub(crate) struct Peers<'a> {
     pub(crate) members: &'a Members,
-    /// This node's configuration file. A position in a list of backends has a meaning only with it.
+    /// The hash of this node's configuration file. Nodes advertise backends by their position in
+    /// the file, so only the lists of nodes with the same file can be read.
     pub(crate) file: [u8; 8],
     pub(crate) now: Time,
 }
 
 impl Peers<'_> {
     /// Whether another running node has this verdict on a backend.
-    fn has_view(self, backend: &Backend, verdict: Verdict) -> bool {
+    fn has_node_with_verdict(self, backend: &Backend, verdict: Verdict) -> bool {
         let mut running = self.members.alive_or_suspect(self.now);
-        running.any(|(id, _)| backend.views().get(id) == verdict)
+        running.any(|(id, _)| backend.member_verdicts().get(id) == verdict)
     }
 
-    /// Whether another running node advertises that it is steady for the backend at `position`.
-    fn has_steady_node(self, service: &Service, position: usize) -> bool {
+    /// Whether another running node advertises that its health checks of the backend at `position`
+    /// pass reliably: none has failed or been late for five minutes, or since its start.
+    fn has_node_with_steady_checks(self, service: &Service, position: usize) -> bool {
         self.members.alive_or_suspect(self.now).any(|(_, member)| {
             let theirs = member.advertisement();
             let steady = &theirs.extension.steady_backends;
@@ -49,8 +57,14 @@ impl Peers<'_> {
         })
     }
 
-    /// Whether a member advertises that it has lost the backend at `position`.
-    pub(crate) fn has_lost(self, member: MemberId, service: &Service, position: usize) -> bool {
+    /// Whether `member` advertises that it has lost the backend at `position`: the backend's health
+    /// checks keep failing there while they pass on another node.
+    pub(crate) fn has_member_lost_backend(
+        self,
+        member: MemberId,
+        service: &Service,
+        position: usize,
+    ) -> bool {
         self.members.get(member).is_some_and(|member| {
             let theirs = member.advertisement();
             let lost = &theirs.extension.lost_backends;
@@ -59,49 +73,55 @@ impl Peers<'_> {
     }
 }
 
-/// What this node derives from its differences to the other nodes about one service.
+/// The summary of a service's backends that are down on this node but up on another.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Losses {
     pub(super) reach: Reach,
-    /// A backend that counts is down only here, and its checks haven't failed for [`LOSS_TIME`] yet.
+    /// A backend that would get clients on another node is down here, but its checks haven't failed
+    /// for [`LOSS_TIME`] yet.
     pub(super) is_pending: bool,
 }
 
 impl Service {
-    /// Decides which backends are lost on this node. Returns whether anything has changed.
-    pub(super) fn update_losses(&mut self, peers: Peers<'_>) -> bool {
+    /// Decides which of the service's backends this node has *lost*: those whose health checks have
+    /// failed here for 15 s while they pass on another node. Returns whether anything has changed.
+    pub(super) fn update_lost_backends(&mut self, peers: Peers<'_>) -> bool {
         let before = std::mem::take(&mut self.losses);
         if self.tally.disputed == 0 && self.tally.lost == 0 {
             return self.losses != before;
         }
         let mut has_changed = false;
         for position in 0..self.backends.len() {
-            let is_lost = self.is_lost(position, peers);
+            let is_lost = self.should_count_as_lost(position, peers);
             if is_lost != self.backends[position].is_lost {
                 self.change_backend(position, |backend| backend.is_lost = is_lost);
                 has_changed = true;
             }
         }
         let is_lost = |position: usize| self.backends[position].is_lost;
-        let counted = self.counted_backends(is_lost, peers);
+        let counted = self.backends_in_use_on_any_node(is_lost, peers);
         let is_pending = counted.iter().any(|position| {
             let backend = &self.backends[*position];
             !backend.is_lost && backend.fails_checks() && !backend.has_failed_for(LOSS_TIME)
         });
         self.losses = Losses {
-            reach: count_lost(&counted, is_lost),
+            reach: count_lost_backends(&counted, is_lost),
             is_pending,
         };
         has_changed || self.losses != before
     }
 
-    /// Whether the backend at `position` is lost on this node from now on.
-    fn is_lost(&self, position: usize, peers: Peers<'_>) -> bool {
+    /// Whether the backend at `position` has to count as lost on this node. That begins when its
+    /// health checks have failed here for 15 s while they pass reliably on another node. It ends
+    /// when the backend is up here, or down for the others.
+    fn should_count_as_lost(&self, position: usize, peers: Peers<'_>) -> bool {
         let backend = &self.backends[position];
         if backend.verdict() != Verdict::Down {
             return false;
         }
-        if peers.has_view(backend, Verdict::Down) && !peers.has_view(backend, Verdict::Up) {
+        if peers.has_node_with_verdict(backend, Verdict::Down)
+            && !peers.has_node_with_verdict(backend, Verdict::Up)
+        {
             // The backend is down for the others, too. Missing views end no loss: a reload drops them.
             return false;
         }
@@ -111,7 +131,7 @@ impl Service {
         }
         backend.has_failed_for(LOSS_TIME)
             && !self.is_tested_only_here(backend)
-            && peers.has_steady_node(self, position)
+            && peers.has_node_with_steady_checks(self, position)
     }
 
     /// Whether a backend's checks fail at a port that only the node with the clients tests. Their
@@ -123,18 +143,23 @@ impl Service {
         settings.has_no_check || self.is_udp && settings.has_indirect_check && is_refused
     }
 
-    /// The positions of the backends that would get clients on some node: those of the first group that
-    /// any node reaches. So a node that has lost that whole group gains nothing by a `backup`.
-    fn counted_backends(&self, is_lost: impl Fn(usize) -> bool, peers: Peers<'_>) -> Vec<usize> {
+    /// The positions of the backends that would get clients on some node: the regular backends that
+    /// are up on any node, or else the first such `backup`. So a node that has lost all regular
+    /// backends gains no priority by reaching a backup.
+    fn backends_in_use_on_any_node(
+        &self,
+        is_lost: impl Fn(usize) -> bool,
+        peers: Peers<'_>,
+    ) -> Vec<usize> {
         let mut counted = Vec::new();
         let mut first_backup = None;
         for (position, backend) in self.backends.iter().enumerate() {
-            let is_in_service = backend.admin() == AdminState::Ready
+            let is_in_service = backend.admin_state() == AdminState::Ready
                 && backend.weight() > 0
                 && !backend.is_drained_by_agent();
             let is_up_somewhere = backend.verdict() == Verdict::Up
                 || is_lost(position)
-                || peers.has_view(backend, Verdict::Up);
+                || peers.has_node_with_verdict(backend, Verdict::Up);
             if !is_in_service || !is_up_somewhere {
                 continue;
             }
@@ -143,7 +168,9 @@ impl Service {
                 continue;
             }
             counted.push(position);
-            if self.balance.waits_for_verdict() && backend.settings().max_connections.is_none() {
+            if self.balance.keeps_backend_until_marked_down()
+                && backend.settings().max_connections.is_none()
+            {
                 // With `balance = "first"` this backend takes all further clients.
                 break;
             }
@@ -154,24 +181,28 @@ impl Service {
         counted
     }
 
-    /// The part of the service that this node reaches, as of the last decision.
-    pub(crate) fn reach(&self) -> Reach {
+    /// How many of the service's backends would get clients on some node, and how many of these
+    /// fail their checks on this node but not on another, as of the last update.
+    pub(crate) fn backend_reach(&self) -> Reach {
         self.losses.reach
     }
 
-    /// The part of the service that another node reaches, by its advertisement.
-    pub(crate) fn reach_of(&self, member: MemberId, peers: Peers<'_>) -> Reach {
-        let is_lost = |position| peers.has_lost(member, self, position);
-        count_lost(&self.counted_backends(is_lost, peers), is_lost)
+    /// How many of the service's backends would get clients on some node, and how many of these
+    /// `member` advertises as lost, because their checks fail there but not on another node.
+    pub(crate) fn backend_reach_of(&self, member: MemberId, peers: Peers<'_>) -> Reach {
+        let is_lost = |position| peers.has_member_lost_backend(member, self, position);
+        count_lost_backends(&self.backends_in_use_on_any_node(is_lost, peers), is_lost)
     }
 
-    /// Whether a backend is down only on this node, and may count as lost in a few seconds.
-    pub(crate) fn has_pending_loss(&self) -> bool {
+    /// Whether a backend is down on this node and up on another, but for less than the 15 s after
+    /// which that lowers this node's priority.
+    pub(crate) fn may_lose_backend_soon(&self) -> bool {
         self.losses.is_pending
     }
 
-    /// Adds the backends that this node has lost to a set.
-    pub(super) fn collect_lost(&self, set: &mut BackendSet) {
+    /// Adds the backends to `set` whose health checks keep failing on this node while they pass on
+    /// another.
+    pub(super) fn collect_lost_backends(&self, set: &mut BackendSet) {
         if self.tally.lost == 0 {
             return;
         }
@@ -182,16 +213,17 @@ impl Service {
         }
     }
 
-    /// Adds the backends to a set that are down on another node, while this one is steady for them.
-    pub(super) fn collect_steady(&self, set: &mut BackendSet, peers: Peers<'_>) {
+    /// Adds the backends to `set` that are down on another node, while their health checks have
+    /// passed here for 15 s and none has failed or been late lately.
+    pub(super) fn collect_steady_backends(&self, set: &mut BackendSet, peers: Peers<'_>) {
         if self.tally.disputed == 0 {
             return;
         }
         for (position, backend) in self.backends.iter().enumerate() {
             // A node is steady from its start, so its checks also have to cover the time of the loss.
-            if peers.has_view(backend, Verdict::Down)
+            if peers.has_node_with_verdict(backend, Verdict::Down)
                 && backend.is_usable()
-                && backend.is_steady(peers.now)
+                && backend.has_steady_checks(peers.now)
                 && backend.has_passed_since(peers.now - LOSS_TIME)
             {
                 set.insert(self.id, position);
@@ -200,8 +232,9 @@ impl Service {
     }
 }
 
-/// The reach of a node, from the positions of the backends that count.
-fn count_lost(counted: &[usize], is_lost: impl Fn(usize) -> bool) -> Reach {
+/// Counts the backends at the positions in `counted`, and those among them for which `is_lost` is
+/// true.
+fn count_lost_backends(counted: &[usize], is_lost: impl Fn(usize) -> bool) -> Reach {
     let lost = counted.iter().filter(|position| is_lost(**position));
     Reach {
         total: counted.len() as u32,

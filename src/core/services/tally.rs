@@ -1,4 +1,5 @@
-//! The numbers of a service's backends in each state. With them, a decision reads no backend.
+//! The numbers of a service's backends in each state. With them, the control loop needn't iterate
+//! over the backends.
 
 use super::Backend;
 
@@ -9,13 +10,16 @@ pub(crate) struct Tally {
     pub(crate) usable: usize,
     /// The backends that wait for their first health check.
     pub(crate) unchecked: usize,
-    /// The backends with an address that is up and not ejected.
+    /// The number of backends with an address that is up, and not ejected by a client's failed
+    /// connection.
     pub(crate) reached: usize,
-    /// The backends whose addresses are all down or ejected.
+    /// The number of backends whose addresses are all down, or ejected by a client's failed
+    /// connection.
     pub(crate) failed: usize,
     /// The usable backends that have passed their latest health check.
     pub(crate) passing: usize,
-    /// The backends that have not been checked since the round of health checks started.
+    /// The number of backends that have had no health check since the current sweep (one check of
+    /// every backend) began.
     pub(crate) awaited: usize,
     /// The backends whose verdict is not confirmed by `rise` or `fall` equal results.
     pub(crate) unconfirmed: usize,
@@ -23,22 +27,23 @@ pub(crate) struct Tally {
     pub(crate) starting_slowly: usize,
     /// The backends that are up for one member and down for another. This node counts as a member.
     pub(crate) disputed: usize,
-    /// The backends that this node has lost; see [`Backend::is_lost`].
+    /// The number of backends whose checks keep failing on this node while they pass on another;
+    /// see [`Backend::is_lost`].
     pub(crate) lost: usize,
 }
 
 impl Tally {
     pub(super) fn add(&mut self, backend: &Backend) {
-        self.counts_of(backend).for_each(|count| *count += 1);
+        self.counters_for(backend).for_each(|count| *count += 1);
     }
 
     /// Subtracts a backend from the counts. It has to be in the state in which it was added.
     pub(super) fn remove(&mut self, backend: &Backend) {
-        self.counts_of(backend).for_each(|count| *count -= 1);
+        self.counters_for(backend).for_each(|count| *count -= 1);
     }
 
-    /// The counters of the states in which a backend is.
-    fn counts_of(&mut self, backend: &Backend) -> impl Iterator<Item = &mut usize> {
+    /// The counters that include `backend`: one for each state that it is in.
+    fn counters_for(&mut self, backend: &Backend) -> impl Iterator<Item = &mut usize> {
         let counts = [
             (&mut self.usable, backend.is_usable()),
             (&mut self.unchecked, backend.is_unchecked()),
@@ -48,13 +53,13 @@ impl Tally {
                 &mut self.passing,
                 backend.is_usable() && !backend.last_checks_failed(),
             ),
-            (&mut self.awaited, !backend.is_round_complete()),
-            (&mut self.unconfirmed, !backend.is_confirmed()),
+            (&mut self.awaited, !backend.is_sweep_complete()),
+            (&mut self.unconfirmed, !backend.is_verdict_confirmed()),
             (
                 &mut self.starting_slowly,
                 backend.slow_start_deadline().is_some(),
             ),
-            (&mut self.disputed, backend.views().is_disputed()),
+            (&mut self.disputed, backend.member_verdicts().is_disputed()),
             (&mut self.lost, backend.is_lost()),
         ];
         counts

@@ -1,4 +1,4 @@
-//! The nodes that have connections of one VIP, and those that get new ones.
+//! The ring of one VIP: which nodes have connections of it, and which nodes get new ones.
 //!
 //! The *ring* consists of all nodes whose kernels accept the VIP's packets: the holder, old holders
 //! with open connections, and with `active = "all"` each candidate. A node passes a packet of a
@@ -21,7 +21,8 @@
 //! only its network has paused, its connections continue.
 //!
 //! A hypervisor can drop the packets that nodes pass on, because their source is the client's
-//! address. So a node checks that before it needs the ring: see [`RingView::works`].
+//! address. So a node checks that before it needs the ring: see
+//! [`RingView::can_pass_packets`].
 
 use std::time::Duration;
 
@@ -36,44 +37,52 @@ use crate::model::timing::HOLD_RENEWAL;
 use crate::model::{Cause, Mac, MemberId, Time, VipAdvertisement, VipId, VipSettings};
 use crate::policy::ShareRank;
 
-/// When a member of the ring has been silent for this many of its intervals, the ring is *in
-/// doubt*: the other nodes stop resetting unknown connections, which may be that member's.
+/// When a node that has connections of the VIP has been silent for this many of its advertisement
+/// intervals, the other nodes stop resetting unknown connections, which may be that node's. The
+/// ring (the chain of these nodes) is then *in doubt*.
 const DOUBT_INTERVALS: u32 = 2;
-/// When a member of the ring has been silent for this many of its intervals, the other nodes stop
-/// passing packets to it. That is one interval after [`DOUBT_INTERVALS`], so that by then no node
-/// resets its connections.
+/// When a node that has connections of the VIP has been silent for this many of its advertisement
+/// intervals, the other nodes stop passing packets to it. That is one interval after
+/// [`DOUBT_INTERVALS`], so that by then no node resets its connections.
 const SKIP_INTERVALS: u32 = 3;
-/// The connections of a silent member of the ring aren't reset for `SHORTEST_TIMEOUT` or its
-/// `hang_timeout`, whichever is longer, plus `LATE_RETURN`. It may still return.
+/// The connections of a node that has fallen silent aren't reset by the other nodes for
+/// `SHORTEST_TIMEOUT` or its `hang_timeout`, whichever is longer, plus `LATE_RETURN`. The node may
+/// still return.
 const SHORTEST_TIMEOUT: Duration = Duration::from_secs(3);
 const LATE_RETURN: Duration = Duration::from_secs(1);
-/// With `active = "all"`, a node gets new connections only after it has been in the ring for this
-/// many intervals, so that all other nodes know of it.
+/// With `active = "all"`, a node gets new connections only after it has accepted the VIP's packets
+/// for this many advertisement intervals, so that all other nodes have learned of it.
 const JOIN_INTERVALS: u32 = 2;
 
-/// This node's state in the ring of one VIP: the chain of the nodes that have its connections.
+/// This node's view of the *ring* of one VIP: the chain of the nodes that have connections of it.
+/// Each of them passes the packets of connections that it doesn't have to the next one.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RingView {
-    /// Since when this node is in the ring.
+    /// Since when this node has been in the ring, the chain of the nodes whose kernels accept the
+    /// VIP's packets. `None` while it isn't.
     joined_at: Option<Time>,
-    /// This node gets new connections. Only with `active = "all"`.
+    /// This node gets a share of the VIP's new connections. Always false without `active = "all"`.
     pub(super) serves: bool,
     /// The kernel refuses the firewall rules that pass packets on to the next node.
     pub(crate) is_refused: bool,
-    /// The node that passes packets on to this one, or would do so after a move.
+    /// The MAC address of the node that passes the VIP's packets on to this one, or would do so
+    /// after a move. This node expects test packets from it.
     #[serde(skip)]
     pub(crate) peer: Option<Mac>,
-    /// Whether the test packets of `peer` arrive here. `None` before the first result.
+    /// Whether the test packets of `peer`, the node that passes the VIP's packets on to this one,
+    /// arrive here. `None` before the first result.
     pub(super) is_reached: Option<bool>,
-    /// This node's MTU, if only smaller test packets arrive.
+    /// This node's MTU in bytes, if test packets of that size from `peer` are lost and smaller ones
+    /// arrive.
     pub(super) blocked_mtu: Option<u16>,
     /// With `announce = "route"`: until when the guard keeps the VIP's route announced.
     pub(crate) routed_until: Option<Time>,
     /// This node has taken the VIP from a holder that fell silent, and that may still return.
     #[serde(skip)]
     pub(super) awaits_holder: bool,
-    /// The MAC addresses of the other nodes in the ring.
+    /// The MAC addresses of the other nodes in the ring, the chain of the nodes that have
+    /// connections of the VIP.
     others: Vec<Mac>,
     #[serde(skip)]
     pub(crate) ring: Ring,
@@ -88,21 +97,23 @@ pub(crate) struct RingView {
     pub(super) deadline: Option<Time>,
 }
 
-/// What the ring needs to know of this node's election and policy.
+/// This node's state for one VIP, as far as it decides whether the node passes the VIP's packets on
+/// and gets a share of its new connections.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RingRole {
     pub(super) mac: Mac,
     /// This node holds the VIP, or is about to.
     pub(super) holds: bool,
-    /// When this node's hold has begun.
+    /// When this node got the VIP. `None` if it doesn't hold the VIP.
     pub(super) held_since: Option<Time>,
-    /// This node's kernel has the addresses without a hold.
+    /// This node's kernel has the VIP's addresses but answers no ARP or ND for them, because the
+    /// node isn't the holder.
     pub(super) is_hidden: bool,
     pub(super) is_candidate: bool,
-    /// Another candidate has fewer faults.
+    /// Another eligible node is confirmed to have fewer faults than this one.
     pub(super) is_worse: bool,
-    /// This node may be worse than another, or isn't measured yet. It keeps its share of the
-    /// clients if it has one, but doesn't get one.
+    /// This node may have more faults than another, or its ports aren't checked yet. It keeps its
+    /// share of the clients if it has one, but doesn't get a new one.
     pub(super) may_be_worse: bool,
     /// How many tracked checks don't pass on this node; see [`VipAdvertisement::failed_checks`].
     pub(super) failed_checks: u8,
@@ -111,14 +122,14 @@ pub(super) struct RingRole {
 }
 
 impl RingView {
-    /// Whether the ring works, so that connections can continue on this node while another one
-    /// holds the VIP. Without a result of the test packets that is assumed; a later failure ends
-    /// the draining.
-    pub(super) fn works(&self) -> bool {
+    /// Whether the nodes can pass the VIP's packets on, so that connections can continue on this
+    /// node while another one holds the VIP. Before the test packets have a result, this is
+    /// assumed. A later failure ends the draining.
+    pub(super) fn can_pass_packets(&self) -> bool {
         !self.is_refused && self.is_reached != Some(false)
     }
 
-    pub(crate) fn record_check(&mut self, reached: Reached) {
+    pub(crate) fn record_test_packet_result(&mut self, reached: Reached) {
         self.is_reached = Some(reached == Reached::ByAll);
         self.blocked_mtu = match reached {
             Reached::BySmall(mtu) => Some(mtu),
@@ -126,9 +137,10 @@ impl RingView {
         };
     }
 
-    /// Puts the ring in doubt after a process pause, so that no unknown connection is reset for a
-    /// while. The other nodes may have taken this one out of their ring meanwhile.
-    pub(crate) fn record_pause(&mut self, late: Duration, context: &Context<'_>) {
+    /// Records that this process was paused for `late`. After a pause of an advertisement interval
+    /// or more, this node resets no unknown connection for a while. The other nodes may have
+    /// stopped passing packets to it meanwhile.
+    pub(crate) fn record_process_pause(&mut self, late: Duration, context: &Context<'_>) {
         let interval = context.node.timing.interval;
         if late >= interval && !self.others.is_empty() {
             self.doubts_until = self
@@ -137,8 +149,9 @@ impl RingView {
         }
     }
 
-    /// Derives the ring and the shares from the members' advertisements, and adds the orders for
-    /// the guard to `outputs`.
+    /// Derives from the members' advertisements to which node this one passes the packets of
+    /// unknown connections, and which nodes get new connections. Adds the resulting orders for the
+    /// guard process to `outputs`.
     pub(super) fn update(
         &mut self,
         vip: &VipSettings,
@@ -153,22 +166,23 @@ impl RingView {
         self.deadline = None;
         self.awaits_holder = false;
         let others = if is_member || vip.is_all_active {
-            self.others(vip.id, role, context)
+            self.collect_other_ring_members(vip.id, role, context)
         } else {
             Vec::new()
         };
 
         let ring = if is_member {
-            self.ring_with(role.mac, &others, context)
+            self.build_ring(role.mac, &others, context)
         } else {
-            self.leave()
+            self.leave_ring()
         };
         if std::mem::replace(&mut self.ring, ring) != ring {
             outputs.push(Output::Order(vip.id, VipOrder::SetRing(ring)));
         }
 
         let others: Vec<_> = others.into_iter().filter(|other| other.has_share).collect();
-        self.serves = vip.is_all_active && self.may_serve(vip, role, &others, context);
+        self.serves =
+            vip.is_all_active && self.may_get_new_connections(vip, role, &others, context);
         self.serving = others
             .iter()
             .map(|other| other.id)
@@ -189,7 +203,7 @@ impl RingView {
             shares.steps = ring.steps;
             shares.is_by_source = vip.spreads_by_source;
         }
-        let peer = peer(vip, role, holder, context);
+        let peer = test_packet_sender(vip, role, holder, context);
         if peer != self.peer {
             // After an upgrade no earlier peer is known, so the old daemon's result stays.
             if self.peer.is_some() {
@@ -205,17 +219,24 @@ impl RingView {
         self.update_route(vip, context, outputs);
     }
 
-    /// The other nodes of the ring, including those that have fallen silent recently and may
-    /// return.
-    fn others<'a>(&mut self, vip: VipId, role: RingRole, context: &Context<'a>) -> Vec<Other<'a>> {
+    /// Collects the other nodes that have connections of the VIP, including those that have fallen
+    /// silent recently and may return. Also sets the timers for the silent ones.
+    fn collect_other_ring_members<'a>(
+        &mut self,
+        vip: VipId,
+        role: RingRole,
+        context: &Context<'a>,
+    ) -> Vec<Other<'a>> {
         let now = context.now;
         let members = context.members;
         let holders = members
             .holders(vip)
             .filter(|other| !other.vip.in_ring && (role.holds || role.is_hidden));
-        let in_ring = members
-            .has_ring(vip)
-            .then(|| members.advertising(vip).filter(|other| other.vip.in_ring));
+        let in_ring = members.has_member_in_ring(vip).then(|| {
+            members
+                .advertising_vip(vip)
+                .filter(|other| other.vip.in_ring)
+        });
         let mut others = Vec::new();
         for Advertising { id, member, vip } in holders
             .chain(in_ring.into_iter().flatten())
@@ -258,12 +279,14 @@ impl RingView {
                 // Keep the ring in doubt until a returning holder could have got the VIP back.
                 // Passing packets on doesn't save those of its connections that have no socket,
                 // such as Docker's, so they must not be reset meanwhile.
-                self.doubts_until = self.doubts_until.max(now + context.node.timing.failback());
+                self.doubts_until = self
+                    .doubts_until
+                    .max(now + context.node.timing.max_failback_time());
             }
             let doubted_at = seen_at + doubt_after;
             let skipped_at = seen_at + skip_after;
             let times = [doubted_at, skipped_at, outdated_at, given_up_at];
-            self.wake_at(times.into_iter().filter(|at| now < *at).min());
+            self.schedule_update_at(times.into_iter().filter(|at| now < *at).min());
             let has_other_view = !member.receives_same_nodes(context.me);
             others.push(Other {
                 id,
@@ -276,7 +299,7 @@ impl RingView {
         others
     }
 
-    fn ring_with(&mut self, own: Mac, others: &[Other<'_>], context: &Context<'_>) -> Ring {
+    fn build_ring(&mut self, own: Mac, others: &[Other<'_>], context: &Context<'_>) -> Ring {
         let now = context.now;
         // Skip silent nodes only if another node remains. If all are silent, they are in the way of
         // no other node, and stay in the ring: perhaps only their daemons are late.
@@ -291,7 +314,7 @@ impl RingView {
         if macs.iter().any(|mac| !self.others.contains(mac)) {
             self.doubts_until = self.doubts_until.max(now + context.node.timing.interval);
         }
-        self.wake_at(Some(self.doubts_until).filter(|until| now < *until));
+        self.schedule_update_at(Some(self.doubts_until).filter(|until| now < *until));
         self.others = macs;
         let Some(next) = self
             .others
@@ -308,7 +331,7 @@ impl RingView {
         }
     }
 
-    fn leave(&mut self) -> Ring {
+    fn leave_ring(&mut self) -> Ring {
         self.others = Vec::new();
         self.is_reached = None;
         Ring::default()
@@ -316,7 +339,7 @@ impl RingView {
 
     /// Whether this node gets a share of the new connections. `serving` are the other nodes that
     /// have one.
-    fn may_serve(
+    fn may_get_new_connections(
         &mut self,
         vip: &VipSettings,
         role: RingRole,
@@ -334,7 +357,7 @@ impl RingView {
         };
         // Only nodes with a share are compared, so a fault that all of them have takes no share.
         let own = ShareRank::new(role.failed_checks, role.is_full);
-        let is_better = |other: &Other<'_>| ShareRank::of(other.vip) > own;
+        let is_better = |other: &Other<'_>| ShareRank::from_advertisement(other.vip) > own;
         let is_worse = role.is_worse || serving.iter().any(is_better);
         if role.holds {
             // If no other node serves, a worse holder is better than none. A holder announces its
@@ -342,7 +365,7 @@ impl RingView {
             return serving.is_empty() || vip.is_routed || !is_worse;
         }
         let known_at = joined_at + node.timing.interval * JOIN_INTERVALS;
-        self.wake_at(Some(known_at).filter(|at| now < *at));
+        self.schedule_update_at(Some(known_at).filter(|at| now < *at));
         // A former holder has had no test of the spread packets yet. It keeps serving until there
         // is a result.
         let is_reached = !vip.checks_spreading || self.is_reached.unwrap_or(self.serves);
@@ -350,14 +373,14 @@ impl RingView {
             && is_reached
             && !is_worse
             && (self.serves || !role.may_be_worse)
-            && node
-                .quorum
-                .as_ref()
-                .is_none_or(|quorum| quorum.count_present(members, now) >= quorum.voters().needed())
+            && node.quorum.as_ref().is_none_or(|quorum| {
+                quorum.count_running_voters(members, now) >= quorum.voters().majority_size()
+            })
     }
 
-    /// Renews or withdraws the route of a node that serves a routed VIP. Each order lasts only as
-    /// long as a hold would, so that the route of a hung daemon ends.
+    /// Renews or withdraws this node's route for a VIP with `announce = "route"`, depending on
+    /// whether the node gets new connections. Each order to the guard process expires like a
+    /// holder's lease, so that the route of a hung daemon ends.
     fn update_route(
         &mut self,
         vip: &VipSettings,
@@ -365,7 +388,7 @@ impl RingView {
         outputs: &mut Vec<Output>,
     ) {
         let timing = context.node.timing;
-        let until = (vip.is_routed && self.serves).then(|| context.now + timing.hold());
+        let until = (vip.is_routed && self.serves).then(|| context.now + timing.vip_hold_time());
         let is_due = match (self.routed_until, until) {
             (Some(before), Some(until)) => {
                 until.since(before) >= timing.interval.min(HOLD_RENEWAL) / 2
@@ -378,26 +401,27 @@ impl RingView {
         }
     }
 
-    fn wake_at(&mut self, at: Option<Time>) {
+    fn schedule_update_at(&mut self, at: Option<Time>) {
         self.deadline = self.deadline.into_iter().chain(at).min();
     }
 }
 
-/// Another member of the ring.
+/// Another node in the VIP's ring, the chain of the nodes that have connections of the VIP.
 struct Other<'a> {
     id: MemberId,
     vip: &'a VipAdvertisement,
     is_doubted: bool,
     is_skipped: bool,
-    /// The member gets new connections. One that only other nodes receive doesn't for long, because
-    /// this node would not learn of its drain.
+    /// The member gets new connections. If only other nodes receive its advertisements, this soon
+    /// becomes false, because this node would not learn of its drain.
     has_share: bool,
 }
 
-/// The node whose test packets this one expects. That is the holder, or on
+/// The MAC address of the node whose test packets this one expects. They show whether the network
+/// delivers the VIP's packets that one node passes on to another. That node is the holder, or on
 /// the holder its likely successor. Only alive nodes count: a silent one would fail the test
 /// although it may only pause.
-fn peer(
+fn test_packet_sender(
     vip: &VipSettings,
     role: RingRole,
     holder: Option<MemberId>,
@@ -408,7 +432,7 @@ fn peer(
     let is_checked = if vip.is_all_active {
         vip.checks_spreading && role.is_hidden && !role.holds
     } else {
-        vip.drains() && (role.holds || role.is_hidden)
+        vip.drains_after_move() && (role.holds || role.is_hidden)
     };
     let is_peer = |peer: &Advertising<'_>| {
         // A node that an operator has drained still counts as the peer, so that the test's result
@@ -416,15 +440,15 @@ fn peer(
         let is_working = matches!(peer.vip.ineligibility, None | Some(Cause::Drain));
         peer.member.is_alive(context.now) && is_working && (role.holds || Some(peer.id) == holder)
     };
-    let others = is_checked.then(|| context.members.advertising(vip.id))?;
+    let others = is_checked.then(|| context.members.advertising_vip(vip.id))?;
     let best = others
         .filter(is_peer)
-        .max_by_key(|other| (other.vip.ineligibility.is_none(), Rank::of(other)));
+        .max_by_key(|other| (other.vip.ineligibility.is_none(), Rank::of_member(other)));
     best.map(|other| other.vip.mac)
 }
 
-/// When any member last received an advertisement of `id`. With that time, neither lost datagrams
-/// nor a firewall between two nodes change the ring.
+/// When any other member last received an advertisement of the node `id`. With that time, neither
+/// lost datagrams nor a firewall between two nodes make this node stop passing packets to `id`.
 fn last_seen_by_others(id: MemberId, context: &Context<'_>) -> Time {
     let receipts = context
         .members

@@ -206,7 +206,7 @@ struct Record {
     names: BTreeMap<Mac, String>,
     requests: u64,
     /// The machines that answered the latest request of each tag.
-    rounds: BTreeMap<u8, Vec<String>>,
+    answerers_by_tag: BTreeMap<u8, Vec<String>>,
     spans: VecDeque<Span>,
     double_answers: u64,
     doubles: VecDeque<DoubleAnswer>,
@@ -223,7 +223,7 @@ impl Record {
 
     fn sent(&mut self, tag: u8) {
         self.requests += 1;
-        self.rounds.insert(tag, Vec::new());
+        self.answerers_by_tag.insert(tag, Vec::new());
     }
 
     fn received(&mut self, message: Message, now: Instant) {
@@ -240,22 +240,22 @@ impl Record {
     }
 
     fn answered(&mut self, tag: u8, answerer: String, now: Instant) {
-        let Some(round) = self
-            .rounds
+        let Some(answerers) = self
+            .answerers_by_tag
             .get_mut(&tag)
-            .filter(|round| round.len() < MOST_ANSWERERS)
+            .filter(|answerers| answerers.len() < MOST_ANSWERERS)
         else {
             return;
         };
-        if !round.contains(&answerer) {
-            round.push(answerer.clone());
-            if round.len() > 1 {
-                self.double_answers += u64::from(round.len() == 2);
+        if !answerers.contains(&answerer) {
+            answerers.push(answerer.clone());
+            if answerers.len() > 1 {
+                self.double_answers += u64::from(answerers.len() == 2);
                 remember(
                     &mut self.doubles,
                     DoubleAnswer {
                         at: now,
-                        answerers: round.clone(),
+                        answerers: answerers.clone(),
                     },
                 );
             }

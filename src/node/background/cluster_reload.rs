@@ -24,12 +24,12 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::background::inbox::Notification;
-use crate::background::reload::{Checks, Reloads, no_answer};
+use crate::background::reload::{Checks, Reloads, daemon_unavailable_error};
 use crate::cluster::gossip_keys;
 use crate::cluster::reload_messages::{
     Answer, Member, Outcome, ReloadStep, Requests, StepRequest, View,
 };
-use crate::trial::{Forecast, Tolerance, judge};
+use crate::trial::{Forecast, Tolerance, judge_forecasts};
 use crate::upgrade::Requester;
 use chinthe_config::{Config, ErrorReport, Failure, Secret, admin_listeners_digest};
 use chinthe_privileged::launcher::files::Files;
@@ -38,16 +38,20 @@ use chinthe_report::status::{APPLY_COMMAND, diff_command};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::{random, secret_id};
 
-/// How long the other nodes may take to answer the check step. It includes the time for their checks.
+/// How long `reload --cluster` waits for the other nodes to check their configuration files. It
+/// includes the time in which they try out the health checks of those files.
 const CHECK_TIMEOUT: Duration =
     chinthe_health::trial::TIME_LIMIT.saturating_add(Duration::from_secs(6));
-/// How long the other nodes may take to answer the apply step.
+/// How long `reload --cluster` waits for the other nodes to report that they have applied their
+/// configuration files.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How often invalid files are read again.
+/// How often configuration files that a reload has refused are read again, to see whether they have
+/// become valid.
 const VALIDITY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Configuration files that have passed this node's checks, and wait for the apply step.
+/// Configuration files that this node has accepted in the first step of `reload --cluster` (check).
+/// They are kept for the second step (apply).
 struct CheckedFiles {
     files: Files,
     node: String,
@@ -58,10 +62,12 @@ struct CheckedFiles {
     read_at: Instant,
 }
 
-/// The result of a check step that no node has refused.
+/// The result of the first step of `reload --cluster`, if no node has refused its configuration
+/// files.
 struct Accepted {
     own: CheckedFiles,
-    /// The other nodes that take part, each with the digest of its files.
+    /// The other nodes that take part in the cluster reload: each node's name, and the digest of
+    /// the configuration that it has checked.
     expected: BTreeMap<String, String>,
     left_out: Vec<String>,
     warnings: Vec<Failure>,
@@ -75,7 +81,8 @@ impl CheckedFiles {
             .collect()
     }
 
-    /// Whether this node and the one that has answered would refuse each other's messages.
+    /// Whether the cluster secrets in these files and those of the node that has sent `answer` are
+    /// incompatible, so that one node would reject the other's messages.
     fn has_other_secret_than(&self, answer: &Answer) -> bool {
         let own = self.secret_ids();
         let theirs = &answer.secret_ids;
@@ -89,10 +96,11 @@ impl CheckedFiles {
 /// answers them.
 pub(crate) struct ClusterReload<'a> {
     reloads: &'a Reloads,
-    /// When the files of the latest reload were read. Files that were read earlier are stale, and
-    /// are read again before they are applied.
+    /// When the configuration files of the latest reload were read. Checked files that were read
+    /// before this time are stale, and are read again before they are applied.
     latest_read: Cell<Instant>,
-    /// Notified when this node's files fail a check step.
+    /// Notified when `reload --cluster` or `apply` has refused this node's configuration files. It
+    /// wakes the task that reads them again until they are valid.
     refused: Notify,
 }
 
@@ -111,9 +119,11 @@ impl<'a> ClusterReload<'a> {
         self.latest_read.set(Instant::now());
     }
 
-    /// Reloads all nodes except those in `without`, or none if one refuses its files.
-    /// With `is_tried` the checks don't run.
-    pub(crate) async fn run(
+    /// Reloads the configuration on all nodes except those in `without`, or on none if one refuses
+    /// its files. `by` names the operator, and `force` reloads in spite of a predicted outage.
+    /// `is_tried` means that `chinthe apply` has already tried out the files' health checks, so
+    /// they don't run again.
+    pub(crate) async fn reload_all_nodes(
         &self,
         by: String,
         without: &[String],
@@ -131,7 +141,7 @@ impl<'a> ClusterReload<'a> {
             left_out,
             warnings,
         } = self
-            .check_all(check, without, force)
+            .check_files_on_all_nodes(check, without, force)
             .await
             .inspect_err(|refused| {
                 self.withdraw_request();
@@ -148,7 +158,7 @@ impl<'a> ClusterReload<'a> {
                 &mut own.secrets,
             )));
         let mut applied = self
-            .collect(
+            .request_step_from_nodes(
                 StepRequest {
                     step: ReloadStep::Apply,
                     ..check
@@ -172,33 +182,35 @@ impl<'a> ClusterReload<'a> {
         let hint =
             "the other nodes have reloaded; `chinthe status` shows the configuration of each node";
         let mut reloaded = self
-            .apply(own, by)
+            .apply_checked_files(own, by)
             .await
             .map_err(|report| report.with_hint(hint))?;
         reloaded.warnings.extend(warnings);
         Ok(Reloaded {
             left_out,
-            others: digests(applied, hint)?,
+            others: collect_digests_or_errors(applied, hint)?,
             other_admin_listeners,
             ..reloaded
         })
     }
 
-    /// The nodes whose checked files have another `admin.listen` or `admin.socket` than `config`.
-    /// That is allowed, but can be a mistake.
+    /// The names of the nodes whose new configuration has another `admin.listen` or `admin.socket`
+    /// than `config`. That is allowed, but can be a mistake.
     async fn nodes_with_other_admin_listeners(
         &self,
         config: &Config,
     ) -> Result<Vec<String>, ErrorReport> {
         let own = admin_listeners_digest(config);
-        let members = self.view().await?.members.into_iter();
+        let members = self.fetch_cluster_view().await?.members.into_iter();
         Ok(members
             .filter_map(|(name, member)| (member.answer?.admin_listeners? != own).then_some(name))
             .collect())
     }
 
-    /// Runs the check step on all nodes.
-    async fn check_all(
+    /// Runs the first step of a cluster reload: all nodes except those in `without` check their
+    /// configuration files. Fails if a node refuses its files, doesn't answer, or has other files
+    /// than this node.
+    async fn check_files_on_all_nodes(
         &self,
         request: StepRequest,
         without: &[String],
@@ -209,15 +221,15 @@ impl<'a> ClusterReload<'a> {
             names,
             cluster,
             ..
-        } = self.view().await?;
-        self.publish(gossip_keys::left_out_nodes(without));
+        } = self.fetch_cluster_view().await?;
+        self.publish_gossip_value(gossip_keys::left_out_nodes_value(without));
         // All nodes run their checks at the same time.
-        self.publish(gossip_keys::reload_request(Some(request)));
+        self.publish_gossip_value(gossip_keys::reload_request_value(Some(request)));
         let deadline = Instant::now() + CHECK_TIMEOUT;
-        let own = self.check(request.is_tried).await;
+        let own = self.read_and_check_files(request.is_tried).await;
         if own.is_err() {
             // The other nodes probably have a copy of the file, and have to report it, too.
-            self.collect(
+            self.request_step_from_nodes(
                 request,
                 members.keys().filter(|name| !without.contains(name)),
                 deadline,
@@ -248,8 +260,10 @@ impl<'a> ClusterReload<'a> {
             )
             .into());
         }
-        let mut checked = self.collect(request, members.keys(), deadline).await?;
-        let members = self.view().await?.members;
+        let mut checked = self
+            .request_step_from_nodes(request, members.keys(), deadline)
+            .await?;
+        let members = self.fetch_cluster_view().await?.members;
         let mut forecasts = vec![(own.node.as_str(), &own.forecast)];
         let mut hints = vec!["no node has reloaded".to_owned()];
         let mut absent = Vec::new();
@@ -269,7 +283,7 @@ impl<'a> ClusterReload<'a> {
                 (Ok(_), Some(answer)) => forecasts.push((name, &answer.forecast)),
                 (Err(_), _) if member.node.is_absent => {
                     absent.push(name.as_str());
-                    hints.push(removal_hint(name, member));
+                    hints.push(hint_to_remove_dead_node(name, member));
                 }
                 _ => {}
             }
@@ -292,12 +306,13 @@ impl<'a> ClusterReload<'a> {
         if let [_] = hints[..] {
             hints.push("every node needs the same valid file".into());
         }
-        let expected = digests(checked, &hints.join("; "))?;
-        let warnings = judge(&forecasts, Tolerance::of_command(force)).map_err(|refused| {
-            self.reloads.store_refusal(&own.digest, &refused);
-            self.refused.notify_one();
-            refused.with_hint("no node has reloaded")
-        })?;
+        let expected = collect_digests_or_errors(checked, &hints.join("; "))?;
+        let warnings =
+            judge_forecasts(&forecasts, Tolerance::from_force_flag(force)).map_err(|refused| {
+                self.reloads.store_refusal(&own.digest, &refused);
+                self.refused.notify_one();
+                refused.with_hint("no node has reloaded")
+            })?;
         Ok(Accepted {
             own,
             expected,
@@ -306,18 +321,20 @@ impl<'a> ClusterReload<'a> {
         })
     }
 
-    /// Publishes a request, and returns an outcome for each of the nodes.
-    async fn collect(
+    /// Publishes the request for a step of a cluster reload by gossip, and waits for the answer of
+    /// each of the `nodes`. A node that is stopped, dead, or silent until `deadline` gets an error
+    /// as its outcome.
+    async fn request_step_from_nodes(
         &self,
         request: StepRequest,
         nodes: impl Iterator<Item = &String>,
         deadline: Instant,
     ) -> Result<BTreeMap<String, Outcome>, ErrorReport> {
-        self.publish(gossip_keys::reload_request(Some(request)));
+        self.publish_gossip_value(gossip_keys::reload_request_value(Some(request)));
         let mut outcomes = BTreeMap::new();
         for name in nodes {
             let outcome = loop {
-                match self.view().await?.members.remove(name) {
+                match self.fetch_cluster_view().await?.members.remove(name) {
                     Some(Member {
                         answer: Some(answer),
                         ..
@@ -339,15 +356,16 @@ impl<'a> ClusterReload<'a> {
         Ok(outcomes)
     }
 
-    /// Answers the reload requests of other nodes until the driver ends.
+    /// Answers the `reload --cluster` requests of other nodes until the control loop ends.
     pub(crate) async fn answer_requests(&self, requests: watch::Receiver<Requests>) {
         tokio::select! {
-                    () = self.answer(requests) => {}
+                    () = self.answer_step_requests(requests) => {}
                     () = self.watch_refused_files() => {}
         }
     }
 
-    /// Reports the files on disk as refused, as after a check step that has failed with `error`.
+    /// Records that `chinthe apply` has refused the configuration files on disk with `error`. The
+    /// status then shows them as a problem until they are valid.
     pub(crate) async fn record_refusal(&self, error: &str) {
         if let Some(digest) = self.reloads.digest_of_files().await {
             self.reloads
@@ -356,17 +374,18 @@ impl<'a> ClusterReload<'a> {
         self.refused.notify_one();
     }
 
-    /// Keeps refused files a problem until they are valid, because the next start would fail.
+    /// After each refusal of the configuration files, reads them again periodically until they are
+    /// valid. Until then the status reports them as a problem, because the next start would fail.
     async fn watch_refused_files(&self) {
         loop {
             self.refused.notified().await;
-            while !self.reloads.report_validity().await {
+            while !self.reloads.recheck_refused_files().await {
                 sleep(VALIDITY_INTERVAL).await;
             }
         }
     }
 
-    async fn answer(&self, mut requests: watch::Receiver<Requests>) {
+    async fn answer_step_requests(&self, mut requests: watch::Receiver<Requests>) {
         let mut answers: BTreeMap<String, Answer> = BTreeMap::new();
         let mut stored: BTreeMap<u64, CheckedFiles> = BTreeMap::new();
         while requests.changed().await.is_ok() {
@@ -385,16 +404,18 @@ impl<'a> ClusterReload<'a> {
                 }
                 let outcome = match (request.step, stored.remove(&request.id)) {
                     (ReloadStep::Check, _) => self
-                        .check(request.is_tried)
+                        .read_and_check_files(request.is_tried)
                         .await
                         .map(|checked| stored.entry(request.id).or_insert(checked).digest.clone()),
                     (ReloadStep::Apply, Some(checked)) => self
-                        .apply(checked, format!("operator on {name}"))
+                        .apply_checked_files(checked, format!("operator on {name}"))
                         .await
                         .map(|reloaded| reloaded.config),
                     // No checked files are stored, so this daemon has started after the check step.
                     // It has read its files at that start.
-                    (ReloadStep::Apply, None) => self.view().await.map(|view| view.digest),
+                    (ReloadStep::Apply, None) => {
+                        self.fetch_cluster_view().await.map(|view| view.digest)
+                    }
                 };
                 let outcome = outcome.map_err(|refused| refused.first_message().to_owned());
                 let admin_listeners = stored
@@ -419,13 +440,13 @@ impl<'a> ClusterReload<'a> {
         }
     }
 
-    async fn check(&self, is_tried: bool) -> Result<CheckedFiles, ErrorReport> {
+    async fn read_and_check_files(&self, is_tried: bool) -> Result<CheckedFiles, ErrorReport> {
         let read_at = Instant::now();
         let watch = |_: &ErrorReport| self.refused.notify_one();
-        let files = self.reloads.read().await.inspect_err(watch)?;
+        let files = self.reloads.read_files().await.inspect_err(watch)?;
         let (valid, forecast) = self
             .reloads
-            .try_out(files.clone(), is_tried)
+            .dry_run_reload(files.clone(), is_tried)
             .await
             .inspect_err(watch)?;
         Ok(CheckedFiles {
@@ -439,18 +460,18 @@ impl<'a> ClusterReload<'a> {
         })
     }
 
-    async fn apply(&self, mut checked: CheckedFiles, by: String) -> ReloadResult {
+    async fn apply_checked_files(&self, mut checked: CheckedFiles, by: String) -> ReloadResult {
         if checked.read_at < self.latest_read.get() {
             let accepted = checked.digest;
-            checked = self.check(false).await?;
+            checked = self.read_and_check_files(false).await?;
             if checked.digest != accepted {
-                judge(&[(&checked.node, &checked.forecast)], Tolerance::Usual)?;
+                judge_forecasts(&[(&checked.node, &checked.forecast)], Tolerance::Usual)?;
             }
         }
         self.latest_read.set(checked.read_at);
         let (answer, result) = oneshot::channel();
         self.reloads
-            .apply(
+            .check_and_submit_files(
                 Ok(checked.files),
                 Checks::Skip,
                 Requester {
@@ -459,36 +480,36 @@ impl<'a> ClusterReload<'a> {
                 },
             )
             .await;
-        result.await.map_err(|_| no_answer())?
+        result.await.map_err(|_| daemon_unavailable_error())?
     }
 
     fn withdraw_request(&self) {
         let values = vec![
-            gossip_keys::reload_request(None),
-            gossip_keys::left_out_nodes(&[]),
+            gossip_keys::reload_request_value(None),
+            gossip_keys::left_out_nodes_value(&[]),
         ];
         self.reloads.inbox.send(Notification::Publish(values));
     }
 
     fn publish_answers(&self, answers: &BTreeMap<String, Answer>) {
-        let values = gossip_keys::reload_answers(answers.clone());
+        let values = gossip_keys::reload_answer_values(answers.clone());
         self.reloads.inbox.send(Notification::Publish(values));
     }
 
-    fn publish(&self, value: (String, String)) {
+    fn publish_gossip_value(&self, value: (String, String)) {
         self.reloads.inbox.send(Notification::Publish(vec![value]));
     }
 
-    async fn view(&self) -> Result<View, ErrorReport> {
+    async fn fetch_cluster_view(&self) -> Result<View, ErrorReport> {
         self.reloads
             .inbox
-            .ask(Notification::ViewCluster)
+            .send_request(Notification::ViewCluster)
             .await
-            .map_err(|_| no_answer())
+            .map_err(|_| daemon_unavailable_error())
     }
 }
 
-fn removal_hint(name: &str, member: &Member) -> String {
+fn hint_to_remove_dead_node(name: &str, member: &Member) -> String {
     if member.node.entries.is_empty() {
         format!("if `{name}` is gone for good, run `chinthe forget {name}`")
     } else {
@@ -498,7 +519,7 @@ fn removal_hint(name: &str, member: &Member) -> String {
 
 /// Returns the configuration digest of each node or, if any node has failed, a report with all
 /// errors.
-fn digests(
+fn collect_digests_or_errors(
     outcomes: BTreeMap<String, Outcome>,
     hint: &str,
 ) -> Result<BTreeMap<String, String>, ErrorReport> {

@@ -1,5 +1,6 @@
-//! The background thread: the admin server, the search for problems, the timeline, signals, reading the
-//! configuration again, and resolving the seeds' names.
+//! The background thread. It runs the admin server, the search for problems to show in the status,
+//! the cluster's timeline of events, the signal handlers, the checks of a reload, and the DNS
+//! lookups of the seeds (the configured addresses of other nodes).
 //!
 //! The driver never waits for this thread.
 
@@ -35,13 +36,15 @@ use chinthe_privileged::launcher::{Launcher, Signals};
 use chinthe_report::admin;
 use chinthe_report::status::Summary;
 
-/// How often the host names of seeds are resolved again, because their addresses can change.
+/// How often the host names in `cluster.seeds` are resolved again, because their addresses can
+/// change.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the seeds' host names are resolved while a lookup fails. The seed's machine or the
 /// name server may start later than this node.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ADDRESSES_PER_SEED: usize = 16;
-/// At most this many reload requests wait in the queue. Further ones are refused.
+/// The capacity of the queue of reload requests for the background thread. Further requests are
+/// refused.
 const MAX_RELOAD_REQUESTS: usize = 8;
 
 /// The handle of the background thread. Dropping it stops the thread.
@@ -50,7 +53,8 @@ pub(super) struct Background {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Requests to read the configuration file again.
+/// The sending end of the queue of requests to reload the configuration. The background thread
+/// handles them.
 #[derive(Clone)]
 pub(super) struct ReloadRequests(Sender<ReloadRequest>);
 
@@ -62,11 +66,12 @@ pub(super) enum ReloadRequest {
         force: bool,
         is_tried: bool,
     },
-    /// `apply` has refused the file on disk with this error. Nothing is reloaded.
+    /// `chinthe apply` has refused the configuration file on disk with this error. The node only
+    /// reports that in its status, and reloads nothing.
     Refused(String),
 }
 
-pub(super) fn reload_requests() -> (ReloadRequests, Receiver<ReloadRequest>) {
+pub(super) fn reload_request_channel() -> (ReloadRequests, Receiver<ReloadRequest>) {
     let (sender, requests) = channel(MAX_RELOAD_REQUESTS);
     (ReloadRequests(sender), requests)
 }
@@ -121,10 +126,12 @@ impl Background {
                         tokio::join!(
                             tasks.exchange_events,
                             serve_admin(tasks.admin, tasks.sources),
-                            tasks.observer.report(tasks.summaries, |values| inbox
-                                .send(Notification::Publish(values))),
+                            tasks
+                                .observer
+                                .run_problem_reporting(tasks.summaries, |values| inbox
+                                    .send(Notification::Publish(values))),
                             resolve_seeds(tasks.seed_names, inbox),
-                            read_configuration(
+                            handle_reload_requests(
                                 reload_requests,
                                 tasks.restored,
                                 &reloads,
@@ -167,14 +174,14 @@ async fn serve_admin(listeners: admin::Listeners, sources: admin::Sources) {
 }
 
 /// Handles reload requests one after the other, so that the last request reads the latest file.
-async fn read_configuration(
+async fn handle_reload_requests(
     mut requests: Receiver<ReloadRequest>,
     restored: Option<FilesDigest>,
     reloads: &Reloads,
     cluster_reload: &ClusterReload<'_>,
 ) {
     if let Some(restored) = restored {
-        reloads.report_other_files(restored).await;
+        reloads.report_unapplied_files(restored).await;
     }
     while let Some(request) = requests.recv().await {
         match request {
@@ -190,7 +197,7 @@ async fn read_configuration(
                 if let Some(answer) = requester.answer.filter(|answer| !answer.is_closed()) {
                     let _ = answer.send(
                         cluster_reload
-                            .run(requester.by, &without, force, is_tried)
+                            .reload_all_nodes(requester.by, &without, force, is_tried)
                             .await,
                     );
                 }
@@ -198,21 +205,26 @@ async fn read_configuration(
             ReloadRequest::Node(requester, tolerance) => {
                 cluster_reload.discard_checked_files();
                 reloads
-                    .apply(reloads.read().await, Checks::Run(tolerance), requester)
+                    .check_and_submit_files(
+                        reloads.read_files().await,
+                        Checks::Run(tolerance),
+                        requester,
+                    )
                     .await;
             }
         }
     }
 }
 
-/// The host name and the port of a seed.
+/// The host name and the port of a seed: an entry of `cluster.seeds`, by which this node finds
+/// other nodes.
 #[derive(Clone)]
 pub(super) struct SeedName {
     name: String,
     port: u16,
 }
 
-pub(super) fn seed_names(config: &Config) -> Vec<SeedName> {
+pub(super) fn seed_host_names(config: &Config) -> Vec<SeedName> {
     let name = |seed: &Endpoint| match seed {
         Endpoint::Name(name, port) => Some(SeedName {
             name: name.clone(),

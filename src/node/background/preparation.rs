@@ -1,4 +1,5 @@
-//! The preparation of a reload: what it needs of the running node, and what the control loop gets.
+//! The preparation of a configuration reload: it checks the new configuration against the running
+//! node, opens the new listeners, and decides whether a new daemon process is needed.
 
 use std::collections::BTreeSet;
 
@@ -11,28 +12,32 @@ use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::Files;
 
-/// A configuration that the running node can apply.
+/// A new configuration that has passed the checks of a reload, and that the control loop can apply.
 #[derive(Debug)]
 pub(crate) struct Checked {
     pub(crate) valid: Valid,
-    /// What has changed, for the operator.
+    /// The options that differ from the running configuration, as text for the operator.
     pub(crate) changed: Vec<String>,
     pub(crate) method: Method,
 }
 
-/// How a running node applies a new configuration: in this daemon, with the listeners that were
-/// opened for it, or by starting a new daemon.
+/// How a running node applies a new configuration: in this daemon process, or by starting a new
+/// one.
 #[derive(Debug)]
 pub(crate) enum Method {
+    /// This daemon applies the configuration itself. The field has the listeners that the
+    /// configuration adds, already opened.
     InPlace(Opened),
-    /// A new daemon has to replace this one.
+    /// A new daemon process has to replace this one, because this one can't apply the changes.
     NewDaemon,
 }
 
-/// The running node, or why its configuration can't change now.
+/// The control loop's reply at the start of a reload: the state of the running node, or the error
+/// that explains why its configuration can't change now.
 pub(crate) type Current = Result<RunningNode, ErrorReport>;
 
-/// What a reload needs to know from the driver.
+/// The state of the running node that a reload needs from the control loop: its configuration, its
+/// listeners, and what it serves at the moment.
 #[derive(Debug)]
 pub(crate) struct RunningNode {
     pub(crate) node: Node,
@@ -41,7 +46,7 @@ pub(crate) struct RunningNode {
 }
 
 impl RunningNode {
-    pub(super) fn validate(&self, files: &Files) -> Result<Valid, ErrorReport> {
+    pub(super) fn validate_files(&self, files: &Files) -> Result<Valid, ErrorReport> {
         // Keep the running identity. If the node's entry in `cluster.nodes` has changed, the
         // reload starts a new daemon, which identifies the node again.
         let identity = self.node.identity.clone();
@@ -52,23 +57,25 @@ impl RunningNode {
         )?)
     }
 
-    pub(super) fn forecast(&self, valid: &Valid) -> Result<Forecast, Failure> {
+    /// Runs the trial of the new configuration `valid`, and returns what it predicts for this
+    /// node's services and VIPs.
+    pub(super) fn forecast_reload(&self, valid: &Valid) -> Result<Forecast, Failure> {
         let trial = Trial {
             config: &valid.node.config,
             running: Some(&self.node.config),
         };
-        trial.forecast(&self.baseline)
+        trial.run_and_forecast(&self.baseline)
     }
 
-    pub(super) fn prepare(
+    pub(super) fn prepare_reload(
         &self,
         valid: Valid,
         launcher: &Launcher,
         is_trial: bool,
     ) -> Result<Checked, ErrorReport> {
         let running = &self.baseline.running;
-        running.check_voters(&valid.node.config)?;
-        Ok(prepare(
+        running.check_voter_change(&valid.node.config)?;
+        Ok(choose_reload_method(
             &self.node.config,
             &self.in_use,
             running,
@@ -80,8 +87,8 @@ impl RunningNode {
 }
 
 /// Decides whether a reload needs a new daemon. If not, opens the listeners that are not `in_use`
-/// yet. With `is_trial` the new listeners accept no clients.
-fn prepare(
+/// yet. With `is_trial` the reload is only a dry run, and the new listeners accept no clients.
+fn choose_reload_method(
     current: &Config,
     in_use: &BTreeSet<Listener>,
     running: &Running,
@@ -101,7 +108,7 @@ fn prepare(
         });
     }
     check_node_port_is_free(&current.admin, &config.admin, identity.address)?;
-    let configured: BTreeSet<Listener> = listeners::configured(config).collect();
+    let configured: BTreeSet<Listener> = listeners::configured_listeners(config).collect();
     let new = configured
         .difference(in_use)
         .filter(|new| !(is_trial && running.loses_datagrams_to(**new)));
@@ -136,7 +143,7 @@ mod tests {
     use chinthe_config::Identity;
 
     fn check(current: &Config, config: Config, identity: Identity) -> Result<Checked, Failure> {
-        let in_use = listeners::configured(current).collect();
+        let in_use = listeners::configured_listeners(current).collect();
         let valid = Valid {
             node: Node {
                 config: config.into(),
@@ -151,12 +158,12 @@ mod tests {
             certificate: None,
             interfaces: Vec::new(),
         };
-        prepare(
+        choose_reload_method(
             current,
             &in_use,
             &Running::default(),
             valid,
-            &Launcher::missing(),
+            &Launcher::disconnected_for_tests(),
             false,
         )
     }

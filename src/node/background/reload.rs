@@ -1,4 +1,5 @@
-//! The reload of a running node, up to the point at which the driver applies it.
+//! The first part of a configuration reload: reading and checking the files, up to the point at
+//! which the control loop applies them.
 //!
 //! This runs on the background thread, because reading the files and opening listeners wait for the
 //! launcher.
@@ -11,24 +12,27 @@ use tokio::task::spawn_blocking;
 
 use crate::background::inbox::{InboxSender, Notification};
 use crate::background::preparation::{Current, Method, RunningNode};
-use crate::setup::errors::launcher_error;
+use crate::setup::errors::launcher_read_error;
 use crate::setup::validation::Valid;
-use crate::trial::{Forecast, Tolerance, judge};
+use crate::trial::{Forecast, Tolerance, judge_forecasts};
 use crate::upgrade::{Requester, StartReason};
 use chinthe_config::{self as config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
 use chinthe_report::admin::{ReloadResult, Reloaded};
 
-/// Whether a reload runs the new and changed checks first.
+/// Whether a reload tries out the new and changed health checks before it applies the
+/// configuration.
 #[derive(Clone, Copy)]
 pub(crate) enum Checks {
     Run(Tolerance),
-    /// The check step of a cluster reload has run them.
+    /// Don't run the health checks, because the first step of `reload --cluster` has already run
+    /// them.
     Skip,
 }
 
-/// A refusal whose cause is too costly to try again and again: a check has failed, or a new daemon.
+/// A stored refusal of a configuration, whose cause is too costly to test periodically: a health
+/// check has failed in the trial, or a new daemon could not start with it.
 #[derive(Clone)]
 struct Refusal {
     /// The digest of the refused configuration.
@@ -36,14 +40,16 @@ struct Refusal {
     error: String,
 }
 
-/// The result of a trial without the checks.
+/// The result of validating new configuration files against this host and trying to open their
+/// listeners. No health checks have run for it.
 struct HostTrial {
     running: RunningNode,
     valid: Valid,
     needs_new_daemon: bool,
 }
 
-/// Reads and checks the configuration files for a reload, and passes the result to the driver.
+/// Reads and checks the configuration files for a reload, and passes the result to the control
+/// loop.
 pub(crate) struct Reloads {
     launcher: Arc<Launcher>,
     pub(super) inbox: InboxSender,
@@ -63,17 +69,17 @@ impl Reloads {
         }
     }
 
-    pub(crate) async fn read(&self) -> Result<Files, ErrorReport> {
+    pub(crate) async fn read_files(&self) -> Result<Files, ErrorReport> {
         let launcher = Arc::clone(&self.launcher);
-        let read = spawn_blocking(move || launcher.read_files())
+        let read = spawn_blocking(move || launcher.read_config_files())
             .await
-            .map_err(|_| no_answer())?;
-        read.map_err(|error| launcher_error(&error).into())
+            .map_err(|_| daemon_unavailable_error())?;
+        read.map_err(|error| launcher_read_error(&error).into())
     }
 
-    /// Checks the files, and passes the result to the driver, which applies them or reports why
-    /// they are refused.
-    pub(crate) async fn apply(
+    /// Checks the configuration files of a reload, and passes the result to the control loop, which
+    /// applies them or reports why they are refused.
+    pub(crate) async fn check_and_submit_files(
         &self,
         files: Result<Files, ErrorReport>,
         checks: Checks,
@@ -81,21 +87,21 @@ impl Reloads {
     ) {
         let _turn = self.turn.lock().await;
         let is_signal = requester.answer.is_none();
-        let Some(current) = self.current(is_signal).await else {
+        let Some(current) = self.fetch_running_node(is_signal).await else {
             return;
         };
-        let tried = run_blocking(move || try_for_reload(&files?, &current?, checks)).await;
+        let tried = run_blocking(move || validate_and_try_files(&files?, &current?, checks)).await;
         // The checks can take seconds, in which listeners and voters can change.
-        let Some(current) = self.current(is_signal).await else {
+        let Some(current) = self.fetch_running_node(is_signal).await else {
             return;
         };
         let checked = match tried {
             Ok((valid, warnings)) => {
                 requester.answer = requester
                     .answer
-                    .map(|answer| with_warnings(answer, warnings));
+                    .map(|answer| sender_adding_warnings(answer, warnings));
                 let launcher = Arc::clone(&self.launcher);
-                run_blocking(move || current?.prepare(valid, &launcher, false)).await
+                run_blocking(move || current?.prepare_reload(valid, &launcher, false)).await
             }
             Err(refused) => Err(refused),
         };
@@ -103,26 +109,30 @@ impl Reloads {
             .send(Notification::Reload(checked.map(Box::new), requester));
     }
 
-    /// A dry run: makes the whole trial of a reload, and changes nothing. With `is_tried` the checks
-    /// don't run, and the forecast is empty.
-    pub(crate) async fn try_out(
+    /// Tries a reload with `files` without applying it. Returns the validated configuration, and
+    /// the forecast of what this node would serve with it. With `is_tried`, `chinthe apply` has
+    /// already run the health checks, so they are skipped and the forecast is empty.
+    pub(crate) async fn dry_run_reload(
         &self,
         files: Files,
         is_tried: bool,
     ) -> Result<(Valid, Forecast), ErrorReport> {
         let _turn = self.turn.lock().await;
         self.refusal.take();
-        let running = self.current(false).await.ok_or_else(no_answer)??;
+        let running = self
+            .fetch_running_node(false)
+            .await
+            .ok_or_else(daemon_unavailable_error)??;
         let HostTrial {
             running,
             mut valid,
             needs_new_daemon,
-        } = self.try_on_host(files, running).await?;
+        } = self.try_files_on_host(files, running).await?;
         if needs_new_daemon {
             let result = self
                 .inbox
-                .ask(|answer| Notification::StartNewDaemon(StartReason::Trial(answer)));
-            let result = result.await.map_err(|_| no_answer())?;
+                .send_request(|answer| Notification::StartNewDaemon(StartReason::Trial(answer)));
+            let result = result.await.map_err(|_| daemon_unavailable_error())?;
             valid.node.digest =
                 result.inspect_err(|error| self.store_refusal(&valid.node.digest, error))?;
         }
@@ -130,7 +140,7 @@ impl Reloads {
             return Ok((valid, Forecast::default()));
         }
         run_blocking(move || {
-            let forecast = running.forecast(&valid)?;
+            let forecast = running.forecast_reload(&valid)?;
             Ok((valid, forecast))
         })
         .await
@@ -138,13 +148,14 @@ impl Reloads {
 
     /// The digest of the configuration on disk; `None` if it is invalid.
     pub(crate) async fn digest_of_files(&self) -> Option<String> {
-        let files = self.read().await.ok()?;
-        let running = self.current(false).await?.ok()?;
-        let digest = run_blocking(move || Ok(running.validate(&files)?.node.digest));
+        let files = self.read_files().await.ok()?;
+        let running = self.fetch_running_node(false).await?.ok()?;
+        let digest = run_blocking(move || Ok(running.validate_files(&files)?.node.digest));
         digest.await.ok()
     }
 
-    /// Lets the configuration with this digest count as refused until the next trial.
+    /// Stores that the configuration with this `digest` was refused with `error`. Files with this
+    /// digest are reported as invalid until the next dry run of a reload.
     pub(crate) fn store_refusal(&self, digest: &str, error: &ErrorReport) {
         self.refusal.replace(Some(Refusal {
             digest: digest.to_owned(),
@@ -152,14 +163,17 @@ impl Reloads {
         }));
     }
 
-    /// Reports to the driver whether the files on disk are still refused. Returns true if they are
-    /// known to be valid.
-    pub(crate) async fn report_validity(&self) -> bool {
+    /// Checks the configuration files on disk again, and reports to the control loop whether they
+    /// are still refused. Returns true if they are known to be valid.
+    pub(crate) async fn recheck_refused_files(&self) -> bool {
         let _turn = self.turn.lock().await;
-        let Some(Ok(running)) = self.current(false).await else {
+        let Some(Ok(running)) = self.fetch_running_node(false).await else {
             return false;
         };
-        let tried = async { self.try_on_host(self.read().await?, running).await };
+        let tried = async {
+            self.try_files_on_host(self.read_files().await?, running)
+                .await
+        };
         let error = match tried.await {
             Ok(HostTrial { running, valid, .. }) => {
                 let is_pending = |refusal: &Refusal| {
@@ -181,20 +195,20 @@ impl Reloads {
     /// After a crash the daemon restarts with the last working files, whose digest is `restored`.
     /// If the files on disk differ from them, this reports a refused reload, so that the operator
     /// sees that they are not in force.
-    pub(crate) async fn report_other_files(&self, restored: FilesDigest) {
+    pub(crate) async fn report_unapplied_files(&self, restored: FilesDigest) {
         let _turn = self.turn.lock().await;
         let Some(files) = self
-            .read()
+            .read_files()
             .await
             .ok()
             .filter(|files| files.digest() != restored)
         else {
             return;
         };
-        let Some(Ok(running)) = self.current(false).await else {
+        let Some(Ok(running)) = self.fetch_running_node(false).await else {
             return;
         };
-        let refused = self.try_on_host(files, running).await.err().unwrap_or_else(|| {
+        let refused = self.try_files_on_host(files, running).await.err().unwrap_or_else(|| {
             let message = "the files differ from those of the last reload, and the restart after a crash has not applied them";
             Failure::new(message, "`chinthe reload` applies them").into()
         });
@@ -207,24 +221,26 @@ impl Reloads {
         ));
     }
 
-    /// Asks the driver for the running configuration. `None` if the driver's inbox is full, or if
-    /// the driver postpones a SIGHUP because a new daemon is starting.
-    async fn current(&self, is_signal: bool) -> Option<Current> {
+    /// Asks the control loop for the state of the running node. `None` if the loop's inbox is full,
+    /// or if the loop postpones a reload by SIGHUP (`is_signal`) because a new daemon is starting.
+    async fn fetch_running_node(&self, is_signal: bool) -> Option<Current> {
         self.inbox
-            .ask(|answer| Notification::BeginReload { is_signal, answer })
+            .send_request(|answer| Notification::BeginReload { is_signal, answer })
             .await
             .ok()
     }
 
-    /// The trial without the checks.
-    async fn try_on_host(
+    /// Validates `files` against this host, and tests whether their new listeners can be opened.
+    /// Runs no health checks, and applies nothing.
+    async fn try_files_on_host(
         &self,
         files: Files,
         running: RunningNode,
     ) -> Result<HostTrial, ErrorReport> {
         let launcher = Arc::clone(&self.launcher);
         run_blocking(move || {
-            let checked = running.prepare(running.validate(&files)?, &launcher, true)?;
+            let checked =
+                running.prepare_reload(running.validate_files(&files)?, &launcher, true)?;
             Ok(HostTrial {
                 running,
                 valid: checked.valid,
@@ -235,20 +251,22 @@ impl Reloads {
     }
 }
 
-/// Returns the validated files with the warnings about them, and logs these.
-fn try_for_reload(
+/// Validates the configuration files of a reload and, if `checks` asks for it and they differ from
+/// the running ones, tries out their health checks. Returns the configuration and the warnings
+/// about it, which it also logs.
+fn validate_and_try_files(
     files: &Files,
     running: &RunningNode,
     checks: Checks,
 ) -> Result<(Valid, Vec<Failure>), ErrorReport> {
-    let valid = running.validate(files)?;
+    let valid = running.validate_files(files)?;
     valid.log_warnings();
     let mut warnings: Vec<_> = valid.lints.iter().map(config::Lint::with_line).collect();
     if let Checks::Run(tolerance) = checks
         && valid.node.config != running.node.config
     {
-        let forecast = running.forecast(&valid)?;
-        for warning in judge(&[(&running.baseline.node, &forecast)], tolerance)? {
+        let forecast = running.forecast_reload(&valid)?;
+        for warning in judge_forecasts(&[(&running.baseline.node, &forecast)], tolerance)? {
             tracing::warn!("{warning}");
             warnings.push(warning);
         }
@@ -259,11 +277,14 @@ fn try_for_reload(
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ErrorReport> + Send + 'static,
 ) -> Result<T, ErrorReport> {
-    spawn_blocking(work).await.map_err(|_| no_answer())?
+    spawn_blocking(work)
+        .await
+        .map_err(|_| daemon_unavailable_error())?
 }
 
-/// Returns a sender that adds the warnings of the new file to a result, and sends it to `answer`.
-fn with_warnings(
+/// Wraps the reply channel `answer` of a reload: the returned sender adds `warnings` to a
+/// successful result, and passes the result on to `answer`.
+fn sender_adding_warnings(
     answer: oneshot::Sender<ReloadResult>,
     warnings: Vec<Failure>,
 ) -> oneshot::Sender<ReloadResult> {
@@ -279,7 +300,7 @@ fn with_warnings(
     sender
 }
 
-pub(crate) fn no_answer() -> ErrorReport {
+pub(crate) fn daemon_unavailable_error() -> ErrorReport {
     let hint = "`chinthe status` shows the configuration of each node";
     Failure::new("the daemon is stopping or overloaded", hint).into()
 }

@@ -1,5 +1,6 @@
-//! Health checks, `[[check]]` commands and the commands of `notify`: orders for their thread, and
-//! its results.
+//! The control loop's side of the `health` thread, which runs health checks, `[[check]]` commands
+//! and `notify` commands: the orders for that thread, and the conversion of its results into inputs
+//! for the core.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,8 @@ use chinthe_report::telemetry::Event;
 pub(crate) struct Health {
     pub(super) checks: HealthChecks,
     pub(super) notify: Schedule,
-    /// The VIPs whose `notify` has failed for their latest transition.
+    /// The VIPs whose `notify` command has failed for their latest change of state, each with the
+    /// failure.
     notify_failures: BTreeMap<VipId, NotifyFailure>,
 }
 
@@ -39,7 +41,8 @@ impl Health {
         }
     }
 
-    /// Restarts the health checks for a reloaded configuration. The core must have it already.
+    /// Restarts the health checks for a reloaded configuration. `core` must have been reloaded with
+    /// that configuration before.
     pub(super) fn reload(&mut self, config: &Config, core: &Core) {
         self.notify_failures
             .retain(|id, _| core.vip(*id).is_some_and(VipInstance::has_notify));
@@ -47,7 +50,7 @@ impl Health {
         // `replace` has started the checks of all new and changed backends, so pause those of
         // backends in maintenance again.
         for backend in core.services().iter().flat_map(Service::backends) {
-            if backend.admin() == AdminState::Maint {
+            if backend.admin_state() == AdminState::Maint {
                 self.checks.pause(backend.id(), true);
             }
         }
@@ -74,31 +77,31 @@ impl Health {
     }
 
     /// Starts the `notify` commands for a VIP's state transition. Does not wait for them.
-    pub(super) fn notify(&mut self, transition: &Transition, node: &Node) {
+    pub(super) fn start_notify_commands(&mut self, transition: &Transition, node: &Node) {
         self.notify_failures.remove(&transition.vip);
         if node
             .vip(transition.vip)
             .is_some_and(|vip| !vip.notify.is_empty())
         {
             self.notify.record_transition(transition);
-            self.run_commands(transition.clone(), Commands::ALL, node);
+            self.run_notify_commands(transition.clone(), Commands::ALL, node);
         }
     }
 
     /// Runs `notify` commands again when a repetition is due. After a failure only the failed
     /// commands run.
-    pub(super) fn repeat_notify(&mut self, core: &Core, node: &Node) {
+    pub(super) fn repeat_due_notify_commands(&mut self, core: &Core, node: &Node) {
         for Repetition {
             transition,
             is_after_failure,
-        } in self.notify.take_due(core, clock::now())
+        } in self.notify.take_due_repetitions(core, clock::now())
         {
             let failure = if is_after_failure {
                 self.notify_failures.get(&transition.vip)
             } else {
                 None
             };
-            self.run_commands(
+            self.run_notify_commands(
                 transition,
                 failure.map_or(Commands::ALL, |failure| failure.commands),
                 node,
@@ -117,15 +120,15 @@ impl Health {
         self.notify_failures.iter().filter_map(problem).collect()
     }
 
-    /// Tells the health checker which addresses of a backend the core regards as down, because the
-    /// check interval depends on that.
-    pub(super) fn follow_verdict(&self, id: BackendId, core: &Core) {
+    /// Passes to the health checker which addresses of the backend `id` are considered down,
+    /// because the check interval depends on that.
+    pub(super) fn update_down_addresses(&self, id: BackendId, core: &Core) {
         if let Some((_, backend)) = core.backend(id) {
             self.checks.set_down(id, backend.addresses_down());
         }
     }
 
-    fn run_commands(&self, transition: Transition, commands: Commands, node: &Node) {
+    fn run_notify_commands(&self, transition: Transition, commands: Commands, node: &Node) {
         if let Some(vip) = node.vip(transition.vip).cloned() {
             self.checks.notify(StateChange {
                 vip,
@@ -136,8 +139,10 @@ impl Health {
         }
     }
 
-    /// Records the end of `notify` commands. Returns an input for the core unless a later run has replaced them.
-    pub(super) fn handle_notified(
+    /// Records the result of the `notify` commands that ran for a VIP's change of state, and logs a
+    /// failure. Returns the result as an input for the core, or `None` if a later run of the
+    /// commands has made it obsolete.
+    pub(super) fn handle_notify_result(
         &mut self,
         change: &StateChange,
         failure: Option<NotifyFailure>,
@@ -163,7 +168,7 @@ impl Health {
     }
 }
 
-pub(super) fn read_health_check(
+pub(super) fn health_result_to_input(
     result: &HealthCheckResult,
     core: &Core,
     report: &mut Reporter,
@@ -187,8 +192,9 @@ pub(super) fn read_health_check(
     report.metrics.backend(id)?.count_check(outcome.copied());
     if let Err(reason) = &result.outcome {
         tracing::debug!(service, backend, %reason, "health check failed");
+        // A shortage of resources on this node is no failure of the backend.
         if matches!(reason, CheckFailure::Resources) {
-            report.incidents.record_shortage(clock::now());
+            report.incidents.record_resource_shortage(clock::now());
             return None;
         }
     }
@@ -213,7 +219,11 @@ pub(super) fn read_health_check(
     })
 }
 
-pub(super) fn read_agent(agent: AgentReport, core: &Core, report: &Reporter) -> Option<Input> {
+pub(super) fn agent_report_to_input(
+    agent: AgentReport,
+    core: &Core,
+    report: &Reporter,
+) -> Option<Input> {
     let AgentReport {
         backend: id,
         address,
@@ -221,6 +231,7 @@ pub(super) fn read_agent(agent: AgentReport, core: &Core, report: &Reporter) -> 
         reason,
     } = agent;
     let (_, backend) = core.backend(id)?;
+    // Ignore a stale report: the address of the backend has changed.
     if !backend.has_endpoint(Some(address)) {
         return None;
     }
@@ -236,7 +247,7 @@ pub(super) fn read_agent(agent: AgentReport, core: &Core, report: &Reporter) -> 
     })
 }
 
-pub(super) fn read_lookup(result: LookupResult, core: &Core) -> Option<Input> {
+pub(super) fn dns_result_to_input(result: LookupResult, core: &Core) -> Option<Input> {
     let LookupResult {
         backend: id,
         name,
@@ -279,7 +290,7 @@ pub(super) fn read_lookup(result: LookupResult, core: &Core) -> Option<Input> {
     })
 }
 
-pub(super) fn read_check(
+pub(super) fn check_result_to_input(
     id: CheckId,
     outcome: &Result<(), CommandFailure>,
     began_at: std::time::Instant,
@@ -288,7 +299,7 @@ pub(super) fn read_check(
     report: &mut Reporter,
 ) -> Option<Input> {
     if *outcome == Err(CommandFailure::Resources) {
-        report.incidents.record_shortage(clock::now());
+        report.incidents.record_resource_shortage(clock::now());
         return None;
     }
     let check = config.checks.iter().find(|check| check.id == id)?;
@@ -310,8 +321,9 @@ pub(super) fn read_check(
     })
 }
 
-/// Logs that `outcome` has changed the verdict of a check.
-pub(super) fn report_check(
+/// Logs that the `[[check]]` with this `id` has changed from the state `from` to up or down,
+/// according to `outcome`.
+pub(super) fn log_check_verdict_change(
     id: CheckId,
     from: Verdict,
     outcome: Result<(), CommandFailure>,
@@ -333,8 +345,9 @@ pub(super) fn report_check(
     }
 }
 
-/// Turns the proxy's report about a connect into an input for the core.
-pub(super) fn read_connect(report: ProxyReport) -> Option<Input> {
+/// Converts the proxy's report about a connection attempt to a backend into an input for the core.
+/// `None` for other reports, and for failures that this node has caused itself.
+pub(super) fn connect_report_to_input(report: ProxyReport) -> Option<Input> {
     match report {
         // A missing route or local port is a fault of this node, so the backend is not ejected. If
         // the fault lasts, the health checks fail too.

@@ -1,4 +1,5 @@
-//! The exchange with the other nodes: sealed messages, gossip, and the addresses of both.
+//! The control loop's communication with the other nodes: encrypted messages, gossip, and the
+//! choice of this node's own address and of the recipients.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -8,9 +9,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::background::{SeedName, seed_names};
+use crate::background::{SeedName, seed_host_names};
 use crate::cluster::clock_offsets::{ClockOffsets, set_wall_clock};
-use crate::cluster::gossip_keys::{self, Clocks, milliseconds_ahead, wall_clock};
+use crate::cluster::gossip_keys::{self, Clocks, member_clock_offset_ms, wall_clock_unix_ms};
 use crate::cluster::reload_messages::Requests;
 use crate::cluster::roster::own_admin_address;
 use crate::cluster::state::ClusterState;
@@ -30,45 +31,47 @@ use chinthe_report::telemetry::Event;
 use chinthe_wire::message;
 use chinthe_wire::seal::{Channel, Keyring, Reject, SavedEnvelope};
 
-/// The maximum number of datagrams from peers that one round reads. It exceeds what fits into the
-/// sockets' buffers, so a round reads all that arrived before it, but a flood can't keep it
-/// reading.
+/// The maximum number of datagrams from other nodes that one round of the control loop reads. It
+/// exceeds what fits into the sockets' buffers, so a round reads all that arrived before it, but a
+/// flood can't keep it reading.
 const READ_LIMIT: usize = 2048;
-/// How long the own address has to be missing before the node uses another one. A restart of the
-/// network or a new DHCP lease removes an address for a moment.
+/// How long this node's own IP address has to be missing from the host before the node uses another
+/// one. A restart of the network or a new DHCP lease removes an address for a moment.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The shortest time between two updates of this node's values in gossip. Each one reads all
-/// backends.
+/// The shortest time between two updates of the key-value pairs that this node publishes by gossip.
+/// Each update has to go through all backends.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Network {
     pub(super) peers: Peers,
     pub(super) gossip: Gossip,
     pub(super) cluster: ClusterState,
-    /// Passes the seeds' host names to the background thread, which resolves them.
+    /// Passes the host names in `cluster.seeds` to the background thread, which resolves them.
     pub(crate) seed_names: watch::Sender<Vec<SeedName>>,
     /// Passes other nodes' reload requests to the background thread, which answers them.
     pub(crate) reload_requests: watch::Sender<Requests>,
-    /// The roster has changed, so the other members' gossip values have to be evaluated again.
+    /// Whether the roster (the list of the cluster's nodes) has changed since the other nodes'
+    /// gossip values were last evaluated. They then have to be evaluated again.
     pub(super) has_other_roster: bool,
-    /// An operator has chosen the node's name with `--node`.
+    /// Whether an operator has set this node's name with `--node`.
     is_name_chosen: bool,
     /// When this node looks for another address of its own. Set while its current address is
     /// missing from the host.
     check_address_at: Option<Time>,
-    /// A seed's host name resolves to other addresses than when this node last chose its own
-    /// address.
+    /// Whether a host name in `cluster.seeds` resolves to other addresses than when this node last
+    /// chose its own address.
     has_other_seeds: bool,
-    /// The core's revision and the cluster's start time when this node's gossip values were last
-    /// published. `None` forces the next publication, after a change that the revision doesn't
-    /// count.
+    /// The core's revision (a counter of its changes) and the cluster's start time when this node
+    /// last published its gossip values. `None` forces the next publication, after a change that
+    /// the revision doesn't count.
     published_revision: Option<(u64, u64)>,
     override_slots: gossip_keys::OverrideSlots,
     may_publish_at: Time,
     clock_offsets: ClockOffsets,
 }
 
-/// The state of the exchange with the peers, which a new daemon inherits in an upgrade.
+/// The state of the communication with the other nodes, which the old daemon passes to the new one
+/// in an upgrade.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct SavedNetwork {
@@ -84,7 +87,8 @@ struct SavedMember {
     address: IpAddr,
     incarnation: Incarnation,
     seen_at: Time,
-    /// The member's last advertisement, in the wire format.
+    /// The last advertisement (the periodic message with a node's state) that this member has sent,
+    /// in the wire format.
     advertisement: Vec<u8>,
 }
 
@@ -94,7 +98,7 @@ impl Network {
             peers,
             gossip,
             cluster: ClusterState::new(),
-            seed_names: watch::Sender::new(seed_names(&node.config)),
+            seed_names: watch::Sender::new(seed_host_names(&node.config)),
             reload_requests: watch::Sender::default(),
             has_other_roster: false,
             is_name_chosen,
@@ -126,8 +130,9 @@ impl Network {
         }
     }
 
-    /// Restores the state of the old daemon after an upgrade. Returns its members and overrides as
-    /// inputs for the core, each with the time of its arrival.
+    /// Restores the communication state of the old daemon after an upgrade. Returns the other
+    /// nodes' last advertisements and the operator overrides as inputs for the core, each with the
+    /// time at which the core has to record it.
     pub(super) fn restore(&mut self, saved: SavedNetwork, now: Time) -> Vec<(Input, Time)> {
         self.peers.restore(&saved.envelopes, now);
         let members = saved.members.iter().filter_map(|member| {
@@ -158,9 +163,10 @@ impl Network {
         members.chain(overrides).collect()
     }
 
-    /// Reads the queued datagrams of the peers. Returns the messages for the core, and whether a
-    /// new peer waits for a first advertisement of this node.
-    pub(super) fn read(
+    /// Reads the queued datagrams from the other nodes. Returns their messages as inputs for the
+    /// core, and whether a node has just completed the handshake and needs a first advertisement
+    /// with this node's state.
+    pub(super) fn receive_from_peers(
         &mut self,
         forwarding: &Forwarding,
         report: &mut Reporter,
@@ -171,7 +177,7 @@ impl Network {
             match self.peers.receive(clock::now()) {
                 None => break,
                 Some(Received::Input(channel, input)) => {
-                    report.count_messages(channel, "in", 1);
+                    report.count_peer_messages(channel, "in", 1);
                     if let Input::Received {
                         from,
                         message: Message::Advertisement(advertisement),
@@ -179,8 +185,12 @@ impl Network {
                         ..
                     } = &input
                     {
-                        self.clock_offsets
-                            .record(*from, advertisement, *age, Timestamp::now());
+                        self.clock_offsets.record_sample(
+                            *from,
+                            advertisement,
+                            *age,
+                            Timestamp::now(),
+                        );
                     }
                     inputs.push(input);
                 }
@@ -194,23 +204,27 @@ impl Network {
                 }
                 Some(Received::Handshake | Received::Incomplete) => {}
                 Some(Received::Connections(from, message)) => {
-                    report.count_messages(Channel::Connections, "in", 1);
-                    forwarding.deliver(from, message);
+                    report.count_peer_messages(Channel::Connections, "in", 1);
+                    forwarding.deliver_replication_message(from, message);
                 }
                 Some(Received::Gossip(datagram, from)) => self.gossip.receive(datagram, from),
                 Some(Received::OtherVersion(from)) => {
-                    report.report_rejected(Channel::Advertisement, Reject::Version, Some(from));
+                    report.report_rejected_message(
+                        Channel::Advertisement,
+                        Reject::Version,
+                        Some(from),
+                    );
                     inputs.extend([Input::OtherVersion, Input::Contact(from.ip())]);
                 }
                 Some(Received::Rejected(channel, reason, from)) => {
-                    report.report_rejected(channel, reason, Some(from));
+                    report.report_rejected_message(channel, reason, Some(from));
                 }
             }
         }
         (inputs, is_proven)
     }
 
-    pub(super) fn advertise(
+    pub(super) fn broadcast_advertisement(
         &mut self,
         mut advertisement: Advertisement,
         core: &mut Core,
@@ -219,14 +233,14 @@ impl Network {
         set_wall_clock(&mut advertisement);
         let (sent, beacons) = self
             .peers
-            .advertise(advertisement, core.take_beacon(clock::now()));
-        report.count_messages(Channel::Advertisement, "out", sent);
-        report.count_messages(Channel::Beacon, "out", beacons);
+            .advertise(advertisement, core.confirm_beacon(clock::now()));
+        report.count_peer_messages(Channel::Advertisement, "out", sent);
+        report.count_peer_messages(Channel::Beacon, "out", beacons);
         let failures = &report.metrics.counters.peer_send_failures;
         failures.with([]).inc_by(self.peers.take_send_failures());
     }
 
-    pub(super) fn send(
+    pub(super) fn send_to_member(
         &mut self,
         to: MemberId,
         mut message: Message,
@@ -240,10 +254,11 @@ impl Network {
             return;
         };
         self.peers.send(address, &message);
-        report.count_messages(Channel::Advertisement, "out", 1);
+        report.count_peer_messages(Channel::Advertisement, "out", 1);
     }
 
-    /// Passes the roster's recipients to the sockets and to gossip. Returns whether they have changed.
+    /// Passes the addresses of the nodes that this node has to send to from the core to the peer
+    /// sockets and to gossip. Returns whether the addresses have changed.
     pub(super) fn update_recipients(&mut self, core: &Core) -> bool {
         let addresses = core.roster().recipients().iter();
         let recipients: Vec<_> = addresses
@@ -257,9 +272,9 @@ impl Network {
         true
     }
 
-    /// Returns the input for the core if the DNS result for a seed's host name is new. An empty result
-    /// keeps the previous addresses.
-    pub(super) fn read_seed(
+    /// Handles the addresses that DNS has `found` for a `host` in `cluster.seeds`. Returns an input
+    /// for the core if they have changed. An empty result keeps the previous addresses.
+    pub(super) fn handle_seed_lookup(
         &mut self,
         host: String,
         found: &[SocketAddr],
@@ -296,8 +311,8 @@ impl Network {
                 message,
             } => {
                 // The events can't be ordered without the offset. A later request gets them again.
-                if let Some(ahead) = self.clock_offsets.ahead(member) {
-                    report.events.receive(from, message, ahead);
+                if let Some(ahead) = self.clock_offsets.estimated_offset(member) {
+                    report.events.queue_peer_message(from, message, ahead);
                 }
             }
             gossip::Report::NameTaken { address, younger } => {
@@ -334,8 +349,8 @@ impl Network {
                 bytes_received,
                 bytes_sent,
             } => {
-                report.count_messages(Channel::Gossip, "in", received);
-                report.count_messages(Channel::Gossip, "out", sent);
+                report.count_peer_messages(Channel::Gossip, "in", received);
+                report.count_peer_messages(Channel::Gossip, "out", sent);
                 report
                     .metrics
                     .counters
@@ -350,7 +365,7 @@ impl Network {
                     .inc_by(bytes_sent);
             }
             gossip::Report::Rejected(reason) => {
-                report.report_rejected(Channel::Gossip, reason, None);
+                report.report_rejected_message(Channel::Gossip, reason, None);
             }
             gossip::Report::Dropped { why, count } => {
                 let labels = ["gossip", why.as_str()];
@@ -373,45 +388,55 @@ impl Network {
         if let Err(error) = self.peers.set_interfaces(interfaces) {
             tracing::warn!("{error}");
         }
-        self.seed_names.send_replace(seed_names(&node.config));
-        self.cluster.reload();
+        self.seed_names.send_replace(seed_host_names(&node.config));
+        self.cluster.invalidate_health_views();
         self.evaluate_gossip(core, node)
     }
 
-    /// Returns the inputs for the core that follow from the other members' gossip values.
+    /// Evaluates the key-value pairs that the other nodes have published by gossip. Returns the
+    /// resulting inputs for the core, and passes the nodes' reload requests to the background
+    /// thread.
     pub(super) fn evaluate_gossip(&mut self, core: &Core, node: &Node) -> Vec<Input> {
-        let changes = with_clocks(core, |clocks| {
+        let changes = with_member_clocks(core, |clocks| {
             self.cluster
-                .evaluate(node, |id| core.is_present(id, clocks.now), clocks)
+                .evaluate_gossip(node, |id| core.is_node_running(id, clocks.now), clocks)
         });
         self.reload_requests.send_replace(changes.reload_requests);
         changes.inputs
     }
 
-    /// Makes the next `publish` recompute this node's gossip values, because a verdict, an
-    /// override, a secret or the configuration has changed.
-    pub(super) fn mark_values_outdated(&mut self) {
+    /// Makes the next `publish_gossip_values` recompute what this node publishes by gossip, because
+    /// a health state, an override, a secret or the configuration has changed.
+    pub(super) fn mark_gossip_values_outdated(&mut self) {
         self.published_revision = None;
     }
 
-    /// Passes this node's values to gossip if they may have changed. Gossip sends only those that
-    /// have.
-    pub(super) fn publish(&mut self, core: &Core, node: &Node, secrets: &Keyring, now: Time) {
+    /// Recomputes the key-value pairs that this node publishes by gossip, if they may have changed,
+    /// and at most once per `PUBLISH_INTERVAL`. Gossip sends only the pairs that really differ.
+    pub(super) fn publish_gossip_values(
+        &mut self,
+        core: &Core,
+        node: &Node,
+        secrets: &Keyring,
+        now: Time,
+    ) {
         let revision = (core.revision(), self.cluster.started);
         if now >= self.may_publish_at && self.published_revision.replace(revision) != Some(revision)
         {
             self.may_publish_at = now + PUBLISH_INTERVAL;
-            let mut values = gossip_keys::node_values(core, node, own_admin_address(node));
-            values.extend(self.override_slots.update(core.overrides()));
+            let mut values = gossip_keys::own_gossip_values(core, node, own_admin_address(node));
+            values.extend(self.override_slots.assign_gossip_keys(core.overrides()));
             self.gossip.publish(values.into_iter().chain([
-                gossip_keys::secret_value(&secrets.ids()),
+                gossip_keys::secret_ids_value(&secrets.ids()),
                 gossip_keys::cluster_start_value(self.cluster.started),
             ]));
         }
     }
 
-    /// Follows a change of this machine's interfaces or addresses. Fails if the node has to stop.
-    pub(super) fn follow_host(&mut self, node: &Node) -> Result<(), Failure> {
+    /// Reacts to a change of this machine's interfaces or addresses: updates the peer sockets, and
+    /// notes whether the node's own address is missing. Fails if a new address shows that the node
+    /// has started under the wrong name, so that it has to stop.
+    pub(super) fn handle_interface_change(&mut self, node: &Node) -> Result<(), Failure> {
         let Node {
             config, identity, ..
         } = node;
@@ -438,9 +463,10 @@ impl Network {
     }
 
     /// Changes the node's own address if the current one has been missing for a while, or if the
-    /// configured one is back. A node without live peers also chooses again when its seeds resolve
-    /// to other addresses. Returns the new address.
-    pub(super) fn check_address(
+    /// configured one is back. A node without live peers also chooses again when the names in
+    /// `cluster.seeds` resolve to other addresses. Returns the new address, or `None` without a
+    /// change.
+    pub(super) fn update_own_address(
         &mut self,
         core: &Core,
         node: &mut Node,
@@ -480,22 +506,24 @@ impl Network {
     }
 }
 
-/// The latest DNS result for a seed's host name.
+/// The addresses from the latest DNS lookup of `host`, a name in `cluster.seeds`. Empty if there
+/// are none.
 fn addresses_of_seed(core: &Core, host: &str) -> Vec<IpAddr> {
-    let mut entries = core.roster().entries().iter();
+    let mut entries = core.roster().configured_nodes().iter();
     let seed = entries.find(|named| named.node.is_seed_name(host));
     seed.map(|named| named.addresses.clone())
         .unwrap_or_default()
 }
 
-/// Calls `read` with the clocks of all members at this moment.
-fn with_clocks<T>(core: &Core, read: impl FnOnce(Clocks<'_>) -> T) -> T {
-    let wall = wall_clock();
+/// Calls `read` with this node's current wall-clock and monotonic time, and with the offset of each
+/// other node's wall clock.
+fn with_member_clocks<T>(core: &Core, read: impl FnOnce(Clocks<'_>) -> T) -> T {
+    let wall = wall_clock_unix_ms();
     let now = clock::now();
     let ahead: BTreeMap<_, _> = core
         .members()
         .iter()
-        .map(|(id, member)| (id, milliseconds_ahead(member, wall, now)))
+        .map(|(id, member)| (id, member_clock_offset_ms(member, wall, now)))
         .collect();
     read(Clocks {
         wall,

@@ -10,7 +10,8 @@ use chinthe_proxy::Source;
 use chinthe_report::status::{Peer, Problem};
 use chinthe_wire::seal::Reject;
 
-/// An incident whose end can't be observed is reported for this long after it was last seen.
+/// How long the status reports a fault whose end can't be observed, counted from its last
+/// occurrence.
 pub(super) const RECENT: Duration = Duration::from_secs(10);
 /// How long the status reports that a service has closed a client for lack of a backend. This is
 /// shorter than `RECENT`, because waiting clients are still closed some seconds after the repair.
@@ -18,19 +19,20 @@ const TURNED_AWAY: Duration = Duration::from_secs(5);
 /// For this long after a backend has come up, closed clients are not counted as a problem. The
 /// proxy needs that time to get the new pool and to report the clients that it closed before.
 const PROXY_DELAY: Duration = Duration::from_millis(250);
-/// How long the status reports that the firewall drops packets for an old holder, unless later
-/// packets pass. It is long because the clients of stalled connections retransmit less and less
-/// often.
+/// How long the status reports that the firewall drops the packets which this node passes on to a
+/// VIP's previous holder, unless later packets pass. It is long because the clients of stalled
+/// connections retransmit less and less often.
 const DROPS_COUNT_FOR: Duration = Duration::from_secs(60);
 /// How long the status reports a long pause of the control loop, so that an operator sees it.
 const STALL_COUNTS_FOR: Duration = Duration::from_secs(300);
-/// A second holder that appears within this time after a pause has taken the VIP during the pause.
+/// If a second holder of a VIP appears within this time after a pause of this node's control loop,
+/// that node is assumed to have taken the VIP during the pause.
 const AFTER_PAUSE: Duration = Duration::from_secs(1);
 /// The interval of the ARP or ND probes with which a holder looks for other machines that use its
 /// VIPs.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A peer's refused messages become a problem only if they keep arriving for this long. A single
-/// datagram proves little.
+/// Rejected messages from a peer, such as those with a wrong secret, become a problem only if they
+/// keep arriving for this long. A single datagram proves little.
 const REPEATED: Duration = Duration::from_secs(2);
 /// The maximum number of source addresses whose refused messages are tracked. It needs a limit
 /// because source addresses can be forged.
@@ -61,11 +63,13 @@ pub(crate) struct Incidents {
     late_at: Option<Time>,
     /// When the control loop last continued after a pause of any length.
     resumed_at: Option<Time>,
-    /// When this node last found that another one had taken a VIP during such a pause.
+    /// When this node last found that another node had taken one of its VIPs while its control loop
+    /// was paused.
     replaced_at: Option<Time>,
-    /// Why the latest reload was refused.
+    /// The error of the latest reload of the configuration. `None` if it succeeded.
     pub(crate) reload_error: Option<String>,
-    /// Why the files on disk are invalid, after a reload of the cluster has checked them.
+    /// Why this node's configuration files on disk are invalid, as found by the check step of a
+    /// cluster-wide reload.
     pub(crate) file_error: Option<String>,
 }
 
@@ -77,15 +81,16 @@ struct Refused {
 }
 
 impl Incidents {
-    /// The problems of the node as a whole. `peer_at` names the node at an address.
-    pub(crate) fn problems(
+    /// The problems that the recorded incidents show for the node as a whole, such as rejected
+    /// peers or a refused reload. `peer_at` returns the name of the node at an address.
+    pub(crate) fn node_problems(
         &self,
         peer_at: impl Fn(IpAddr) -> Peer,
         traffic: &TrafficWatch,
         now: Time,
     ) -> Vec<Problem> {
         let refused = self
-            .refused(now)
+            .repeatedly_rejected_senders(now)
             .filter_map(|(address, reject)| Problem::of_refused(peer_at(address), reject));
         let drops_copies = self
             .copies_dropped_at
@@ -93,7 +98,7 @@ impl Incidents {
         // A health check without a source port fails like one without a file descriptor.
         let of_checks = self
             .out_of_resources
-            .filter(|_| !traffic.may_lack_ports(now));
+            .filter(|_| !traffic.may_lack_source_ports(now));
         let lacks_resources = of_checks
             .max(traffic.shortage_at)
             .is_some_and(|at| now.since(at) < RECENT);
@@ -117,17 +122,23 @@ impl Incidents {
         problems
     }
 
-    /// Records that the control loop was late. By itself that is a problem only if it has used up
-    /// more than a quarter of `hang_timeout`.
-    pub(crate) fn record_stall(&mut self, late: Duration, hang_timeout: Duration, now: Time) {
+    /// Records that the control loop ran `late` by this duration. By itself that is a problem only
+    /// if it exceeds a quarter of `hang_timeout`.
+    pub(crate) fn record_control_loop_pause(
+        &mut self,
+        late: Duration,
+        hang_timeout: Duration,
+        now: Time,
+    ) {
         self.resumed_at = Some(now);
         if late > hang_timeout / 4 {
             self.late_at = Some(now);
         }
     }
 
-    /// Records that another member holds a VIP of this node, too. No node takes an address that
-    /// still answers, so after a pause this shows that the kernel has paused, too.
+    /// Records that another member also holds a VIP that this node holds. Just after a pause of the
+    /// control loop, this shows that the whole machine was paused: no node takes over an address
+    /// for which the kernel still answers.
     pub(crate) fn record_second_holder(&mut self, now: Time) {
         if self
             .resumed_at
@@ -138,7 +149,7 @@ impl Incidents {
     }
 
     /// Removes the incidents of VIPs and services that no longer exist.
-    pub(crate) fn retain(&mut self, core: &Core) {
+    pub(crate) fn remove_unconfigured(&mut self, core: &Core) {
         self.foreign_hosts.retain(|id, _| core.vip(*id).is_some());
         self.probed.retain(|id, _| core.vip(*id).is_some());
         self.main_sources
@@ -147,14 +158,14 @@ impl Incidents {
         self.risen.retain(|id, _| core.service(*id).is_some());
     }
 
-    /// Records that a backend of the service has become up.
-    pub(crate) fn record_rise(&mut self, service: ServiceId, now: Time) {
+    /// Records that a backend of the service has gone from down to up.
+    pub(crate) fn record_backend_up(&mut self, service: ServiceId, now: Time) {
         self.risen.insert(service, now);
     }
 
-    /// Records that a client was closed because no backend served it: all of them refuse
-    /// connections or are full.
-    pub(crate) fn record_turned_away(&mut self, service: ServiceId, now: Time) {
+    /// Records that a client was closed because no backend served it: all backends refuse
+    /// connections or are full. Ignored for `PROXY_DELAY` after a backend has come up.
+    pub(crate) fn record_unserved_client(&mut self, service: ServiceId, now: Time) {
         if self
             .risen
             .get(&service)
@@ -165,30 +176,35 @@ impl Incidents {
     }
 
     /// When a client of the service was last closed because no backend served it.
-    pub(crate) fn turned_away_at(&self, service: ServiceId) -> Option<Time> {
+    pub(crate) fn last_unserved_client_at(&self, service: ServiceId) -> Option<Time> {
         self.turned_away.get(&service).copied()
     }
 
-    pub(crate) fn turns_clients_away(&self, service: ServiceId, now: Time) -> bool {
+    pub(crate) fn has_recent_unserved_client(&self, service: ServiceId, now: Time) -> bool {
         self.turned_away
             .get(&service)
             .is_some_and(|at| now.since(*at) < TURNED_AWAY)
     }
 
-    /// Records that a service has reached a limit of connections.
-    pub(crate) fn record_main_source(&mut self, service: ServiceId, source: Option<Source>) {
+    /// Records that a service has reached a connection limit. `source` is the client address that
+    /// had most of the connections, if there was one.
+    pub(crate) fn record_top_client_at_limit(
+        &mut self,
+        service: ServiceId,
+        source: Option<Source>,
+    ) {
         self.main_sources.insert(service, source);
     }
 
     /// The client address that had most of the connections when the service last reached a
     /// connection limit.
-    pub(crate) fn main_source(&self, service: ServiceId) -> Option<Source> {
+    pub(crate) fn top_client_at_limit(&self, service: ServiceId) -> Option<Source> {
         self.main_sources.get(&service).copied().flatten()
     }
 
     /// Records a refused datagram, if the reason is one that an operator can fix, such as another
     /// secret or cluster name.
-    pub(crate) fn record_rejected(&mut self, from: SocketAddr, reject: Reject, now: Time) {
+    pub(crate) fn record_rejected_datagram(&mut self, from: SocketAddr, reject: Reject, now: Time) {
         if !matches!(
             reject,
             Reject::Key | Reject::Forged | Reject::Cluster | Reject::Version | Reject::Own
@@ -208,8 +224,9 @@ impl Incidents {
         }
     }
 
-    /// The addresses whose messages have been refused for a while, with the reason.
-    fn refused(&self, now: Time) -> impl Iterator<Item = (IpAddr, Reject)> {
+    /// The source addresses whose messages this node has been rejecting for at least `REPEATED`,
+    /// each with the latest reason.
+    fn repeatedly_rejected_senders(&self, now: Time) -> impl Iterator<Item = (IpAddr, Reject)> {
         let recent = self.refused.iter().filter(move |(_, refused)| {
             now.since(refused.last) < RECENT && refused.last.since(refused.since) >= REPEATED
         });
@@ -227,12 +244,12 @@ impl Incidents {
         self.member_macs.contains_key(&mac)
     }
 
-    /// Records that a machine outside the cluster has answered for a VIP.
+    /// Records that a machine outside the cluster has answered ARP or ND for a VIP's address.
     pub(crate) fn record_foreign_host(&mut self, vip: VipId, mac: Mac, now: Time) {
         self.foreign_hosts.insert(vip, (mac, now));
     }
 
-    pub(crate) fn foreign_host(&self, vip: VipId, now: Time) -> Option<Mac> {
+    pub(crate) fn conflicting_host_mac(&self, vip: VipId, now: Time) -> Option<Mac> {
         let (mac, at) = self.foreign_hosts.get(&vip)?;
         // While this node holds the VIP, the foreign machine is reported until it fails to answer a
         // probe.
@@ -241,7 +258,7 @@ impl Incidents {
 
     /// Chooses the VIP to probe now for other machines that use its address. One probe is sent per
     /// second, and the `held` VIPs take turns.
-    pub(crate) fn next_probe(
+    pub(crate) fn next_conflict_probe(
         &mut self,
         held: impl Iterator<Item = VipId>,
         now: Time,
@@ -268,7 +285,7 @@ impl Incidents {
     }
 
     /// Records that this node had no file descriptor or memory left.
-    pub(crate) fn record_shortage(&mut self, now: Time) {
+    pub(crate) fn record_resource_shortage(&mut self, now: Time) {
         self.out_of_resources = Some(now);
     }
 }
@@ -285,24 +302,30 @@ mod tests {
     fn a_peer_is_refused_while_its_messages_arrive_with_another_secret() {
         let peer = "192.0.2.1:7780".parse().unwrap();
         let mut incidents = Incidents::default();
-        incidents.record_rejected(peer, Reject::Key, at(1));
+        incidents.record_rejected_datagram(peer, Reject::Key, at(1));
         assert_eq!(
-            incidents.refused(at(2)).count(),
+            incidents.repeatedly_rejected_senders(at(2)).count(),
             0,
             "one datagram proves nothing"
         );
-        incidents.record_rejected(peer, Reject::Unproven, at(3));
+        incidents.record_rejected_datagram(peer, Reject::Unproven, at(3));
         assert_eq!(
-            incidents.refused(at(3)).count(),
+            incidents.repeatedly_rejected_senders(at(3)).count(),
             0,
             "a first contact is no refusal"
         );
-        incidents.record_rejected(peer, Reject::Key, at(4));
+        incidents.record_rejected_datagram(peer, Reject::Key, at(4));
         assert_eq!(
-            incidents.refused(at(4)).collect::<Vec<_>>(),
+            incidents
+                .repeatedly_rejected_senders(at(4))
+                .collect::<Vec<_>>(),
             [(peer.ip(), Reject::Key)]
         );
-        assert_eq!(incidents.refused(at(14)).count(), 0, "it has stopped");
+        assert_eq!(
+            incidents.repeatedly_rejected_senders(at(14)).count(),
+            0,
+            "it has stopped"
+        );
     }
 
     #[test]
@@ -310,10 +333,13 @@ mod tests {
         let mut incidents = Incidents::default();
         for host in 0..=u8::MAX {
             let from = SocketAddr::from(([192, 0, 2, host], 7780));
-            incidents.record_rejected(from, Reject::Cluster, at(1));
-            incidents.record_rejected(from, Reject::Cluster, at(4));
+            incidents.record_rejected_datagram(from, Reject::Cluster, at(1));
+            incidents.record_rejected_datagram(from, Reject::Cluster, at(4));
         }
-        assert_eq!(incidents.refused(at(4)).count(), MAX_REFUSED);
+        assert_eq!(
+            incidents.repeatedly_rejected_senders(at(4)).count(),
+            MAX_REFUSED
+        );
     }
 
     #[test]
@@ -322,7 +348,7 @@ mod tests {
         let mac = Mac([2; 6]);
         let mut incidents = Incidents::default();
         let probed: Vec<_> = (1..=4)
-            .map(|second| incidents.next_probe(vips.into_iter(), at(second)))
+            .map(|second| incidents.next_conflict_probe(vips.into_iter(), at(second)))
             .collect();
         assert_eq!(
             probed,
@@ -334,17 +360,17 @@ mod tests {
             ]
         );
         assert_eq!(
-            incidents.next_probe(vips.into_iter(), at(4)),
+            incidents.next_conflict_probe(vips.into_iter(), at(4)),
             None,
             "one question per second"
         );
         incidents.record_foreign_host(VipId(1), mac, at(4));
-        incidents.next_probe(vips.into_iter(), at(5));
-        assert_eq!(incidents.foreign_host(VipId(1), at(30)), Some(mac));
-        incidents.next_probe(vips.into_iter(), at(31));
-        incidents.next_probe(vips.into_iter(), at(32));
+        incidents.next_conflict_probe(vips.into_iter(), at(5));
+        assert_eq!(incidents.conflicting_host_mac(VipId(1), at(30)), Some(mac));
+        incidents.next_conflict_probe(vips.into_iter(), at(31));
+        incidents.next_conflict_probe(vips.into_iter(), at(32));
         assert_eq!(
-            incidents.foreign_host(VipId(1), at(32)),
+            incidents.conflicting_host_mac(VipId(1), at(32)),
             None,
             "it has not answered the last question"
         );
@@ -366,10 +392,10 @@ mod tests {
     fn a_client_that_was_closed_just_before_a_backend_returned_does_not_prolong_the_problem() {
         let service = ServiceId(1);
         let mut incidents = Incidents::default();
-        incidents.record_rise(service, at(1));
+        incidents.record_backend_up(service, at(1));
         let counts = [1, 2].map(|second| {
-            incidents.record_turned_away(service, at(second));
-            incidents.turns_clients_away(service, at(second))
+            incidents.record_unserved_client(service, at(second));
+            incidents.has_recent_unserved_client(service, at(second))
         });
         assert_eq!(counts, [false, true]);
     }
@@ -387,7 +413,7 @@ mod tests {
                 at(second),
             );
             incidents
-                .problems(|_| unreachable!(), &traffic, at(second))
+                .node_problems(|_| unreachable!(), &traffic, at(second))
                 .len()
         });
         assert_eq!(counts, [0, 1, 1, 0]);

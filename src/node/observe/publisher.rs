@@ -1,4 +1,5 @@
-//! When the driver publishes a snapshot, and which changes it reports in the log.
+//! Passes snapshots of the control loop's state to the other threads, and logs changes of this
+//! node's readiness and of the members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +15,12 @@ use chinthe_report::telemetry::{Event, Metrics};
 /// shows that the control loop hangs, and problems reach the log on their own.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
-/// The latest snapshot; `None` before the first one.
+/// The channel on which other threads receive the control loop's latest snapshot. Its value is
+/// `None` before the first one.
 pub(crate) type Snapshots = watch::Receiver<Option<Arc<Snapshot>>>;
 
-/// Publishes snapshots, and reports changed members in the log.
+/// Publishes snapshots of the control loop's state for the status. It also logs when members join,
+/// die or leave, and when this node becomes ready.
 #[derive(Default)]
 pub(crate) struct StatusPublisher {
     snapshots: watch::Sender<Option<Arc<Snapshot>>>,
@@ -26,7 +29,8 @@ pub(crate) struct StatusPublisher {
     /// for it.
     requests: Option<Vec<oneshot::Sender<()>>>,
     was_ready: bool,
-    /// The state and the incarnation that were last logged for each node of the roster.
+    /// The state and the incarnation that were last seen for each other node. A new incarnation
+    /// means that the node has restarted.
     members: BTreeMap<MemberId, (MemberState, Incarnation)>,
 }
 
@@ -43,18 +47,19 @@ impl StatusPublisher {
             .extend(members.map(|(id, member)| (id, (member.state(now), member.incarnation()))));
     }
 
-    /// Requests a snapshot at the end of this round: for an admin client, or after an event that
-    /// systemd and the other nodes should learn of soon.
-    pub(crate) fn request(&mut self, answer: Option<oneshot::Sender<()>>) {
+    /// Requests a new snapshot at the end of this round of the control loop: for an admin client,
+    /// or after an event that systemd and the other nodes should get soon. `answer` is notified
+    /// when the snapshot is published.
+    pub(crate) fn request_snapshot(&mut self, answer: Option<oneshot::Sender<()>>) {
         self.requests.get_or_insert_default().extend(answer);
     }
 
-    pub(crate) fn is_overdue(&self, now: Time) -> bool {
+    pub(crate) fn is_snapshot_overdue(&self, now: Time) -> bool {
         now.since(self.published_at) > MAX_AGE
     }
 
-    pub(crate) fn is_due(&self, now: Time) -> bool {
-        self.requests.is_some() || self.is_overdue(now)
+    pub(crate) fn is_snapshot_due(&self, now: Time) -> bool {
+        self.requests.is_some() || self.is_snapshot_overdue(now)
     }
 
     pub(crate) fn publish(&mut self, snapshot: Snapshot) {
@@ -73,7 +78,7 @@ impl StatusPublisher {
         if std::mem::replace(&mut self.was_ready, is_ready) == is_ready {
             return;
         }
-        self.request(None);
+        self.request_snapshot(None);
         if is_ready {
             Event::NodeReady { node }.emit();
         } else if !is_stopping {
@@ -81,7 +86,7 @@ impl StatusPublisher {
         }
     }
 
-    pub(crate) fn report_members(&mut self, core: &Core, metrics: &Metrics, now: Time) {
+    pub(crate) fn report_member_changes(&mut self, core: &Core, metrics: &Metrics, now: Time) {
         self.members
             .retain(|id, _| core.members().get(*id).is_some() || core.roster().get(*id).is_some());
         for (id, member) in core.members().iter() {

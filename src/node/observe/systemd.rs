@@ -19,12 +19,14 @@ use chinthe_report::status::{ProblemKind, Summary, text};
 /// How often the control loop signals the `systemd` thread. The status line follows a change within
 /// this time.
 const TICK: Duration = Duration::from_millis(200);
-/// The longest time between two reports to systemd. A short `WatchdogSec` shortens it.
+/// The longest time between two reports to systemd. If a quarter of `WatchdogSec` is shorter, that
+/// applies instead.
 const LONGEST_SILENCE: Duration = Duration::from_secs(2);
 
 /// The control loop's handle for the thread that reports to systemd.
 pub(crate) struct Systemd {
-    /// Each tick carries whether the node is stopping. `None` if systemd expects no reports.
+    /// The channel that wakes the `systemd` thread. Each message carries whether the node is
+    /// stopping. `None` if systemd expects no reports.
     ticks: Option<SyncSender<bool>>,
     tick_at: Time,
     was_stopping: bool,
@@ -37,7 +39,7 @@ impl Systemd {
             let (sender, receiver) = sync_channel(1);
             std::thread::Builder::new()
                 .name("systemd".into())
-                .spawn(move || report(&receiver, &summaries))?;
+                .spawn(move || run_notify_thread(&receiver, &summaries))?;
             ticks = Some(sender);
         }
         Ok(Self {
@@ -48,7 +50,7 @@ impl Systemd {
     }
 
     /// Signals to the `systemd` thread that the control loop is running. Never blocks.
-    pub(crate) fn tick(&mut self, is_stopping: bool, now: Time) {
+    pub(crate) fn signal_liveness(&mut self, is_stopping: bool, now: Time) {
         if let Some(ticks) = &self.ticks
             && (now >= self.tick_at || is_stopping != self.was_stopping)
         {
@@ -61,7 +63,7 @@ impl Systemd {
     }
 }
 
-fn report(ticks: &Receiver<bool>, summaries: &watch::Receiver<Summary>) {
+fn run_notify_thread(ticks: &Receiver<bool>, summaries: &watch::Receiver<Summary>) {
     // Read the variable directly, because `sd_notify::watchdog_enabled` works only in the main
     // process, which is the launcher.
     let watchdog = env::var("WATCHDOG_USEC")

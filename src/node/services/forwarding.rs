@@ -25,21 +25,25 @@ use chinthe_proxy::{Forwarded, Pool};
 use chinthe_report::status::{self, Problem};
 use chinthe_report::telemetry::Event;
 
-/// The time between two attempts to start a forwarder.
+/// The time between two attempts to start the forwarder, the process that manages the kernel's
+/// rules for services with `forward = "kernel"`.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a forwarder that is not needed any more has to remove its rules and connections.
+/// How long a forwarder process that is no longer needed may take to remove its nftables rules and
+/// connections, before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// A problem is reported from this many open and closed connections between one VIP and one backend,
-/// because the kernel's search for a free SNAT port can then fail.
+/// The status reports a shortage of SNAT ports from this many open and recently closed connections
+/// between one VIP address and one backend, because the kernel's search for a free port can then
+/// fail.
 const CROWDED: u64 = 40_000;
 /// A closed connection keeps its SNAT port for this long: the default of
 /// `nf_conntrack_tcp_timeout_time_wait`.
 const TIME_WAIT: Duration = Duration::from_secs(120);
-/// The connections that close within this time are counted together.
+/// The width of the time buckets in which closed connections are counted, to estimate how many SNAT
+/// ports are still in `TIME_WAIT`.
 const CLOSED_STEP: Duration = Duration::from_secs(5);
 
-/// The connections from one frontend to one backend that have closed lately: the beginning of each
-/// step, and their number. The oldest step comes first.
+/// The recently closed connections from one service address to one backend, counted in time buckets
+/// of `CLOSED_STEP`. Each entry has a bucket's start time and its count, the oldest first.
 #[derive(Default)]
 struct Closed(VecDeque<(Time, u64)>);
 
@@ -54,8 +58,9 @@ impl Closed {
         }
     }
 
-    /// How many of the connections still have their source port.
-    fn waiting(&self, now: Time) -> u64 {
+    /// How many of these closed connections still occupy their SNAT source port, because they
+    /// closed less than `TIME_WAIT` ago.
+    fn count_in_time_wait(&self, now: Time) -> u64 {
         let recent = self
             .0
             .iter()
@@ -64,44 +69,51 @@ impl Closed {
     }
 }
 
-/// A backend that has few source ports left at an address of a VIP.
+/// A backend for which the kernel is running out of SNAT source ports at one address of a VIP.
 pub(super) struct CrowdedBackend {
     pub(super) service: ServiceId,
     pub(super) backend: BackendId,
     pub(super) vip: IpAddr,
 }
 
-/// The forwarder process, and the state that it has reported.
+/// The daemon's handle for the forwarder, the process that manages the kernel's rules for services
+/// with `forward = "kernel"`. It has the state that the forwarder should set up, and the state that
+/// it has reported.
 #[derive(Default)]
 pub(crate) struct Forwarding {
     forwarder: Option<Forwarder>,
-    /// The socket that owns the spare nftables table, which keeps forwarding if the forwarder dies.
-    /// `None` while no service needs the rules, or if the kernel has no firewall.
+    /// The netlink socket that owns the spare nftables table, a copy of the forwarding rules that
+    /// stays in force if the forwarder process dies. `None` while no service needs the rules, or if
+    /// the kernel has no firewall.
     spare_owner: Option<SpareOwner>,
     /// A forwarder that was ordered to stop, and the deadline at which it is killed. The next
     /// forwarder starts only after it has ended.
     stopping: Option<(Forwarder, Time)>,
     pub(crate) watch: Watch,
-    /// When the next forwarder can be started.
+    /// The earliest time at which the next forwarder process may be started.
     start_at: Time,
-    /// What the forwarder has to do.
+    /// The state that the forwarder process has to set up in the kernel: the service addresses with
+    /// their backends, the VIPs that this node holds, and the peers for replication.
     desired: DesiredState,
-    /// How many of `desired.frontends` come from the current configuration. The rest are retired: a
-    /// reload has removed them, and their rules stay for a short time.
+    /// How many of the service addresses in `desired.frontends` come from the current
+    /// configuration. A reload has removed the rest, whose rules stay for a short time.
     configured: usize,
     /// The last desired state that was sent to the running forwarder.
     sent: Option<DesiredState>,
     state: ForwarderState,
-    /// The state of the bulk syncs as it was last passed to the core.
+    /// The progress of the bulk syncs of conntrack entries between this node and others, as it was
+    /// last passed to the core.
     reported: Option<Transfers>,
     /// Maps (frontend address, backend address) to the service and the backend for which such
     /// connections are counted.
     owners: BTreeMap<(SocketAddr, SocketAddr), (ServiceId, BackendId)>,
     /// How many forwarded connections have begun on this node, by service and backend.
     pub(super) begun: Forwarded,
-    /// The closed connections, by frontend address and backend address.
+    /// The recently closed forwarded connections, by service address and backend address. They
+    /// still occupy SNAT ports.
     closed: BTreeMap<(SocketAddr, SocketAddr), Closed>,
-    /// The addresses of all nodes that have been peers.
+    /// The addresses of all nodes with which this daemon has ever replicated conntrack entries. A
+    /// backend at one of them gets no forwarded clients.
     nodes: BTreeSet<IpAddr>,
     /// A cache of whether a backend's address belongs to this machine, because each lookup takes
     /// several system calls.
@@ -116,7 +128,8 @@ pub(crate) struct Forwarding {
 }
 
 impl Forwarding {
-    /// `instance` is the number of the daemon in its network namespace.
+    /// Creates the handle without starting a forwarder process. `instance` is the number that
+    /// distinguishes this daemon from others in the same network namespace.
     pub(crate) fn new(instance: u8) -> Self {
         Self {
             desired: DesiredState {
@@ -130,7 +143,7 @@ impl Forwarding {
 
     /// Recomputes what the kernel should forward, after a change of the configuration or of the
     /// backends.
-    pub(crate) fn set_services(&mut self, core: &Core, config: &Config, node: &str) {
+    pub(crate) fn recompute_desired_state(&mut self, core: &Core, config: &Config, node: &str) {
         let mut retired = std::mem::take(&mut self.desired.frontends);
         self.add_frontends(core, config, node);
         self.configured = self.desired.frontends.len();
@@ -174,7 +187,7 @@ impl Forwarding {
             let id = service.id;
             let pool = pools.get(&id).unwrap_or(&nowhere);
             let mut all_backends = BTreeSet::new();
-            for (backend, address) in core.service(id).into_iter().flat_map(endpoints) {
+            for (backend, address) in core.service(id).into_iter().flat_map(backend_addresses) {
                 // Leave out backends that are on a node of the cluster. `chinthe check` can't find
                 // all of them, because a backend can have a DNS name, and a node can have several
                 // addresses.
@@ -190,10 +203,12 @@ impl Forwarding {
                     all_backends.insert(address);
                 }
             }
-            for found in
-                self.firewall
-                    .obstructions(config, node, service, all_backends.iter().copied())
-            {
+            for found in self.firewall.obstructing_chains(
+                config,
+                node,
+                service,
+                all_backends.iter().copied(),
+            ) {
                 let key = (id, found.chain.name.clone());
                 if found.admission == Admission::Dropped
                     && obstructed.get(&key) != Some(&found.admission)
@@ -204,7 +219,7 @@ impl Forwarding {
             }
             let mut backends = chinthe_proxy::turns(pool);
             backends.retain(|backend| all_backends.contains(backend));
-            for address in frontends(service, config) {
+            for address in frontend_addresses(service, config) {
                 let owners = pool
                     .targets
                     .iter()
@@ -215,22 +230,22 @@ impl Forwarding {
                     backends: backends.clone(),
                     all_backends: all_backends.clone(),
                     has_unchecked: pool.has_unchecked,
-                    timeout: timeout(service),
+                    timeout: half_closed_timeout(service),
                 });
             }
         }
     }
 
     /// Clears the caches that depend on this machine's addresses and routes. Call
-    /// [`set_services`](Self::set_services) afterwards.
-    pub(crate) fn forget_local_addresses(&mut self) {
+    /// [`recompute_desired_state`](Self::recompute_desired_state) afterwards.
+    pub(crate) fn clear_address_and_route_caches(&mut self) {
         self.is_local.clear();
-        self.firewall.forget_routes();
+        self.firewall.clear_cache_and_reread_interfaces();
     }
 
-    /// Stores the firewall chains that the forwarder has found, and checks the services against
-    /// them again.
-    pub(crate) fn set_firewall(
+    /// Stores the host's firewall chains that drop packets, as the forwarder process has found
+    /// them, and checks again whether they block a forwarded service.
+    pub(crate) fn set_firewall_chains(
         &mut self,
         chains: Vec<DroppingChain>,
         core: &Core,
@@ -238,15 +253,17 @@ impl Forwarding {
         node: &str,
     ) {
         self.firewall = ForwardFirewall::new(chains);
-        self.set_services(core, config, node);
+        self.recompute_desired_state(core, config, node);
     }
 
-    /// Whether a service has `forward = "kernel"`.
+    /// Whether the forwarder process is needed, because a configured service has
+    /// `forward = "kernel"`.
     fn is_needed(&self) -> bool {
         self.configured > 0
     }
 
-    /// Whether the kernel needs rules, also if only for retired frontends.
+    /// Whether the kernel needs forwarding rules: for a configured service, or for a service
+    /// address that a reload has just removed and whose rules stay for a short time.
     pub(crate) fn has_rules(&self) -> bool {
         !self.desired.frontends.is_empty()
     }
@@ -256,15 +273,15 @@ impl Forwarding {
         self.is_needed() && self.is_working().is_none()
     }
 
-    /// Removes the frontends that a reload has taken out of the configuration. Until this call
-    /// their rules stay, but have no backends for new connections.
-    pub(crate) fn remove_retired(&mut self) {
+    /// Stops forwarding at the service addresses (frontends) that a reload has taken out of the
+    /// configuration. Until this call their rules stay, but have no backends for new connections.
+    pub(crate) fn remove_unconfigured_frontends(&mut self) {
         self.desired.frontends.truncate(self.configured);
     }
 
-    /// Records which VIPs this node holds. Returns whether that has changed, and with it the
-    /// [counts](Self::counts).
-    pub(crate) fn follow_vips(&mut self, core: &Core, config: &Config) -> bool {
+    /// Records which VIPs this node holds. Returns whether they have changed, and with them the
+    /// [connection counts](Self::connection_counts), which cover only held VIPs.
+    pub(crate) fn update_held_vips(&mut self, core: &Core, config: &Config) -> bool {
         if !self.has_rules() {
             return false;
         }
@@ -279,7 +296,7 @@ impl Forwarding {
 
     /// Starts the forwarder if one is needed, and sends it the desired state when that has changed.
     /// Stops a forwarder that is not needed, without waiting for it.
-    pub(crate) fn update(
+    pub(crate) fn supervise_forwarder(
         &mut self,
         core: &Core,
         config: &Config,
@@ -287,11 +304,11 @@ impl Forwarding {
         launcher: &Launcher,
         now: Time,
     ) {
-        self.supervise_stop(launcher, now);
+        self.poll_stopping_forwarder(launcher, now);
         if self.forwarder.is_none() {
             // A new forwarder accepts only the services of the current configuration, so remove the
             // retired ones first.
-            self.remove_retired();
+            self.remove_unconfigured_frontends();
         }
         if !self.has_rules() {
             // Close the daemon's copy of this socket before the forwarder stops. Closing the last
@@ -306,24 +323,24 @@ impl Forwarding {
             }
             return;
         }
-        self.desired.longest_lease = core.timing().longest_lease();
+        self.desired.longest_lease = core.timing().max_address_lifetime();
         self.desired.peers = core.replication_peers(now);
         if !self.desired.peers.is_subset(&self.nodes) {
             self.nodes.extend(&self.desired.peers);
-            self.set_services(core, config, node);
+            self.recompute_desired_state(core, config, node);
         }
-        let connections = open(self.state.counts.iter());
+        let connections = sum_open_connections(self.state.counts.iter());
         if self.forwarder.is_some()
             && self
                 .watch
-                .take_hung(core.timing().hang_timeout, connections, now)
+                .detect_hang(core.timing().hang_timeout, connections, now)
         {
             // The kill fails only if the launcher is dead, and then this process dies too.
-            let _ = launcher.kill(Role::Forwarder);
-            self.lose("the process hangs");
+            let _ = launcher.kill_processes_with_role(Role::Forwarder);
+            self.handle_forwarder_loss("the process hangs");
         }
         if self.forwarder.is_none() && self.stopping.is_none() && now >= self.start_at {
-            self.watch.reset(now);
+            self.watch.restart_timeout(now);
             self.start_at = now + RESTART_INTERVAL;
             self.spare_owner = self.spare_owner.take().or_else(SpareOwner::open);
             match Forwarder::start(launcher, self.spare_owner.as_ref()) {
@@ -348,7 +365,7 @@ impl Forwarding {
         }
     }
 
-    fn supervise_stop(&mut self, launcher: &Launcher, now: Time) {
+    fn poll_stopping_forwarder(&mut self, launcher: &Launcher, now: Time) {
         let Some((forwarder, deadline)) = &mut self.stopping else {
             return;
         };
@@ -356,32 +373,32 @@ impl Forwarding {
             self.stopping = None;
         } else if now >= *deadline {
             // The kill fails only if the launcher is dead, and then this process dies too.
-            let _ = launcher.kill(Role::Forwarder);
+            let _ = launcher.kill_processes_with_role(Role::Forwarder);
             self.stopping = None;
         }
     }
 
-    /// The forwarder's next reports, if any have arrived. Also notices that the forwarder has
-    /// ended.
-    pub(crate) fn receive(&mut self, now: Time) -> Vec<ForwarderReport> {
+    /// Returns the reports that have arrived from the forwarder process, without blocking. If the
+    /// process has ended, this logs that, so that a new one is started later.
+    pub(crate) fn receive_reports(&mut self, now: Time) -> Vec<ForwarderReport> {
         let Some(forwarder) = &mut self.forwarder else {
             return Vec::new();
         };
         let reason = match forwarder.receive() {
             Ok(Some(reports)) => {
                 if !reports.is_empty() {
-                    self.watch.reset(now);
+                    self.watch.restart_timeout(now);
                 }
                 return reports;
             }
             Ok(None) => "the process has ended".to_owned(),
             Err(error) => error.to_string(),
         };
-        self.lose(&reason);
+        self.handle_forwarder_loss(&reason);
         Vec::new()
     }
 
-    fn lose(&mut self, error: &str) {
+    fn handle_forwarder_loss(&mut self, error: &str) {
         Event::ForwarderLost { error }.emit();
         self.forwarder = None;
         self.sent = None;
@@ -389,7 +406,7 @@ impl Forwarding {
 
     /// Stores the state that the forwarder has reported, and adds its new connections to the
     /// totals.
-    pub(crate) fn set_state(&mut self, state: ForwarderState, now: Time) {
+    pub(crate) fn record_reported_state(&mut self, state: ForwarderState, now: Time) {
         if state.missing != self.state.missing {
             match &state.missing {
                 None => Event::ForwardingUp {}.emit(),
@@ -414,13 +431,13 @@ impl Forwarding {
             .collect();
         self.owners
             .retain(|(_, backend), _| in_use.contains(backend));
-        self.count_closed(&state.counts, now);
+        self.record_closed_connections(&state.counts, now);
         self.state = state;
     }
 
-    /// Records the connections that were open at the previous report or have begun since, and that
-    /// are not open in `counts`.
-    fn count_closed(&mut self, counts: &[Count], now: Time) {
+    /// Records how many forwarded connections have closed since the forwarder's previous report:
+    /// those that were open then or have begun since, minus those that are open in `counts`.
+    fn record_closed_connections(&mut self, counts: &[Count], now: Time) {
         let key = |count: &Count| (count.frontend, count.backend);
         let before = self.state.counts.iter();
         let mut closed: BTreeMap<_, _> = before.map(|count| (key(count), count.open)).collect();
@@ -429,7 +446,8 @@ impl Forwarding {
             // Replicas add to the open connections without having begun here.
             *number = (*number + count.begun).saturating_sub(count.open);
         }
-        self.closed.retain(|_, closed| closed.waiting(now) > 0);
+        self.closed
+            .retain(|_, closed| closed.count_in_time_wait(now) > 0);
         for (key, number) in closed {
             if number > 0 {
                 self.closed.entry(key).or_default().add(number, now);
@@ -437,8 +455,9 @@ impl Forwarding {
         }
     }
 
-    /// Passes a replication message from the peer at `from` on to this node's forwarder.
-    pub(crate) fn deliver(&self, from: IpAddr, message: Vec<u8>) {
+    /// Passes a message of the conntrack replication from the node at `from` on to this node's
+    /// forwarder process.
+    pub(crate) fn deliver_replication_message(&self, from: IpAddr, message: Vec<u8>) {
         if let Some(forwarder) = &self.forwarder {
             // If the forwarder's socket is full, the message is lost, and the peer retransmits it.
             let _ = forwarder.send(&Order::Deliver { from, message });
@@ -459,9 +478,9 @@ impl Forwarding {
         (self.state != Self::initial_state()).then_some(self.state.missing.is_none())
     }
 
-    /// An input for the core with the state of the bulk syncs of conntrack entries, if that has
-    /// changed since the last call.
-    pub(crate) fn take_transfers(&mut self) -> Option<Input> {
+    /// Returns the progress of the bulk syncs of conntrack entries between nodes as an input for
+    /// the core, if it has changed since the last call.
+    pub(crate) fn take_bulk_sync_change(&mut self) -> Option<Input> {
         let transfers = self.is_needed().then_some(&self.state.transfers);
         (transfers != self.reported.as_ref()).then(|| {
             self.reported = transfers.cloned();
@@ -471,17 +490,18 @@ impl Forwarding {
 
     /// The forwarder's connection counts for the VIPs that this node holds now. The daemon filters
     /// them itself, because a busy forwarder notices a move seconds later.
-    fn own_counts(&self) -> impl Iterator<Item = &Count> {
+    fn counts_of_held_vips(&self) -> impl Iterator<Item = &Count> {
         self.state
             .counts
             .iter()
             .filter(|count| self.desired.held.contains(&count.frontend.ip()))
     }
 
-    /// The forwarded connections of each service and backend.
-    pub(crate) fn counts(&self) -> Forwarded {
+    /// For each service and backend, how many connections the kernel has begun to forward on this
+    /// node, and how many are open at the VIPs that this node holds.
+    pub(crate) fn connection_counts(&self) -> Forwarded {
         let mut counts = self.begun.clone();
-        for count in self.own_counts() {
+        for count in self.counts_of_held_vips() {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
                 counts.0.entry(*owner).or_default().open += count.open;
             }
@@ -489,13 +509,15 @@ impl Forwarding {
         counts
     }
 
-    /// The addresses with open connections, also those of other nodes.
+    /// The service addresses at which the kernel has open forwarded connections, including the
+    /// connections that were replicated from other nodes.
     pub(crate) fn frontends_with_connections(&self) -> impl Iterator<Item = SocketAddr> {
         let open = self.state.counts.iter().filter(|count| count.open > 0);
         open.map(|count| count.frontend)
     }
 
-    /// What the status shows; `None` without a service that the kernel forwards.
+    /// The state of the kernel's forwarding for the node's status. `None` if no service has
+    /// `forward = "kernel"`.
     pub(crate) fn status(&self) -> Option<status::Forwarding> {
         self.is_needed().then(|| status::Forwarding {
             missing: self
@@ -503,7 +525,8 @@ impl Forwarding {
                 .missing
                 .as_ref()
                 .map(|missing| missing.reason.clone()),
-            replicas: open(self.state.counts.iter()) - open(self.own_counts()),
+            replicas: sum_open_connections(self.state.counts.iter())
+                - sum_open_connections(self.counts_of_held_vips()),
             unconfirmed: self.state.unconfirmed,
             delay_microseconds: self.state.delay.as_micros() as u64,
         })
@@ -538,12 +561,14 @@ impl Forwarding {
                 address,
             })
         });
-        let crowded = self.crowded_backends(now).filter_map(|crowded| {
-            Some(Problem::FewSourcePorts {
-                backend: core.backend(crowded.backend)?.into(),
-                vip: Some(crowded.vip),
-            })
-        });
+        let crowded = self
+            .backends_short_of_snat_ports(now)
+            .filter_map(|crowded| {
+                Some(Problem::FewSourcePorts {
+                    backend: core.backend(crowded.backend)?.into(),
+                    vip: Some(crowded.vip),
+                })
+            });
         let obstructed = self
             .obstructions
             .iter()
@@ -565,8 +590,9 @@ impl Forwarding {
             .collect()
     }
 
-    /// The services whose packets to some backend no rule of the host's firewall admits.
-    pub(super) fn blocked_services(&self) -> impl Iterator<Item = ServiceId> {
+    /// The services with `forward = "kernel"` whose packets to at least one backend the host's
+    /// firewall drops.
+    pub(super) fn services_blocked_by_firewall(&self) -> impl Iterator<Item = ServiceId> {
         let dropped = self
             .obstructions
             .iter()
@@ -574,14 +600,18 @@ impl Forwarding {
         dropped.map(|((service, _), _)| *service)
     }
 
-    /// The backends that have few source ports left at an address of a VIP.
-    pub(super) fn crowded_backends(&self, now: Time) -> impl Iterator<Item = CrowdedBackend> {
+    /// The backends for which the kernel is running out of SNAT source ports at an address of a VIP
+    /// that this node holds.
+    pub(super) fn backends_short_of_snat_ports(
+        &self,
+        now: Time,
+    ) -> impl Iterator<Item = CrowdedBackend> {
         let mut users = BTreeMap::new();
         for count in &self.state.counts {
             users.insert((count.frontend, count.backend), count.open);
         }
         for (key, closed) in &self.closed {
-            *users.entry(*key).or_default() += closed.waiting(now);
+            *users.entry(*key).or_default() += closed.count_in_time_wait(now);
         }
         // Services with the same VIP and the same backend share their source ports.
         let mut used = BTreeMap::new();
@@ -608,8 +638,8 @@ impl Forwarding {
         self.forwarder.as_ref().map(AsFd::as_fd)
     }
 
-    /// Adds a copy of the socket that owns the spare nftables table to the sockets for a new
-    /// daemon.
+    /// For an upgrade, adds a copy of one socket to the `sockets` for the new daemon: the netlink
+    /// socket that owns the spare nftables table, a backup of the forwarding rules.
     pub(crate) fn copy_sockets(&self, sockets: &mut Sockets) -> io::Result<()> {
         if let Some(SpareOwner(socket)) = &self.spare_owner {
             sockets.add_copy(Purpose::SpareOwner(Role::Forwarder), socket)?;
@@ -617,8 +647,9 @@ impl Forwarding {
         Ok(())
     }
 
-    /// In an upgrade, takes over the socket that owns the spare nftables table. That table is a copy
-    /// of the rules that survives `nft flush ruleset`, and the kernel removes it with its socket.
+    /// In an upgrade, takes over the socket that owns the spare nftables table. That table is a
+    /// copy of the forwarding rules that survives `nft flush ruleset`, and the kernel removes it
+    /// when its socket closes.
     pub(crate) fn inherit_sockets(&mut self, sockets: &mut Sockets) {
         self.spare_owner = sockets
             .take(&Purpose::SpareOwner(Role::Forwarder))
@@ -634,13 +665,13 @@ impl Forwarding {
     }
 }
 
-/// The sum of the open connections.
-fn open<'a>(counts: impl Iterator<Item = &'a Count>) -> u64 {
+/// The total number of open connections in `counts`.
+fn sum_open_connections<'a>(counts: impl Iterator<Item = &'a Count>) -> u64 {
     counts.map(|count| count.open).sum()
 }
 
-/// The addresses of all backends.
-fn endpoints(service: &core::Service) -> impl Iterator<Item = (BackendId, SocketAddr)> {
+/// The addresses of all backends of `service`, each with the id of its backend.
+fn backend_addresses(service: &core::Service) -> impl Iterator<Item = (BackendId, SocketAddr)> {
     service.backends().iter().flat_map(|backend| {
         backend
             .endpoints()
@@ -652,18 +683,19 @@ fn endpoints(service: &core::Service) -> impl Iterator<Item = (BackendId, Socket
 
 /// The idle timeout for a service's half-closed forwarded connections. `None` if the service has
 /// the default timeouts.
-fn timeout(service: &Service) -> Option<Duration> {
+fn half_closed_timeout(service: &Service) -> Option<Duration> {
     service
         .has_idle_timeout
         .then(|| service.timeout.client.max(service.timeout.server))
 }
 
-/// Where clients connect to a service: its addresses, or those of all VIPs.
-fn frontends(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
+/// The addresses at which clients connect to `service`: the VIP addresses that its `listen` entries
+/// cover, each with the port. A wildcard entry covers all VIPs of its IP version.
+fn frontend_addresses(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
     config
         .vip_addresses()
         .into_iter()
-        .flat_map(|vip| chinthe_core::path_checks::addresses_at(vip, &service.listen))
+        .flat_map(|vip| chinthe_core::path_checks::listening_addresses_at(vip, &service.listen))
         .collect()
 }
 
@@ -698,7 +730,7 @@ mod tests {
             );
         }
         let mut forwarding = Forwarding::new(1);
-        forwarding.set_services(&core, &config, &identity.name);
+        forwarding.recompute_desired_state(&core, &config, &identity.name);
         let backends: Vec<SocketAddr> = [
             "198.51.100.1:8080",
             "198.51.100.2:8080",
@@ -744,7 +776,7 @@ mod tests {
             Time::ZERO,
         );
         let mut forwarding = Forwarding::new(1);
-        forwarding.set_services(&core, &config, &identity.name);
+        forwarding.recompute_desired_state(&core, &config, &identity.name);
         for (open, is_held, expected) in [
             (19_999, true, false),
             (20_000, true, true),
@@ -769,7 +801,7 @@ mod tests {
                 counts,
                 ..ForwarderState::default()
             };
-            forwarding.set_state(state, Time::ZERO);
+            forwarding.record_reported_state(state, Time::ZERO);
             let problems = forwarding.problems(&core, Time::ZERO);
             let is_named = matches!(
                 &problems[..], [Problem::FewSourcePorts { backend, .. }] if backend.to_string() == "dns/a"
@@ -807,8 +839,11 @@ mod tests {
                 }],
                 ..ForwarderState::default()
             };
-            forwarding.set_state(state, now);
-            let is_crowded = forwarding.crowded_backends(now).next().is_some();
+            forwarding.record_reported_state(state, now);
+            let is_crowded = forwarding
+                .backends_short_of_snat_ports(now)
+                .next()
+                .is_some();
             assert_eq!(is_crowded, expected, "after {second} s");
         }
     }
@@ -835,8 +870,8 @@ mod tests {
                 counts,
                 ..ForwarderState::default()
             };
-            forwarding.set_state(state, Time::ZERO);
-            let traffic = forwarding.counts().0[&owner];
+            forwarding.record_reported_state(state, Time::ZERO);
+            let traffic = forwarding.connection_counts().0[&owner];
             ((traffic.begun, traffic.open), forwarding.owners.len())
         };
         assert_eq!(report(&[(2, 2)]), ((2, 2), 1));

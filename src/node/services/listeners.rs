@@ -1,4 +1,5 @@
-//! The listeners that the proxy has, compared with those of the configuration.
+//! The bookkeeping of the proxy's listening sockets: which are configured, which are open, and the
+//! retries for those that could not be opened.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ pub(crate) struct ProxyListeners {
     /// The configured listeners that could not be opened, each with the error. Another program can
     /// take a port between a crash and the next daemon.
     pub(super) failures: Failures,
-    /// The thread that tries to open the missing listeners. Opening one can wait for the launcher,
-    /// which the control loop must not do.
+    /// The thread that tries to open the missing listeners. Opening one can block on the launcher,
+    /// the privileged parent process, and the control loop must not block.
     thread: Option<JoinHandle<(Opened, Failures)>>,
     retry_at: Time,
 }
@@ -31,20 +32,20 @@ pub(crate) struct ProxyListeners {
 impl ProxyListeners {
     pub(crate) fn new(config: &Config, failures: Failures) -> Self {
         Self {
-            configured: listeners::configured(config).collect(),
+            configured: listeners::configured_listeners(config).collect(),
             failures,
             ..Self::default()
         }
     }
 
     pub(super) fn set_config(&mut self, config: &Config) {
-        self.configured = listeners::configured(config).collect();
+        self.configured = listeners::configured_listeners(config).collect();
         self.failures
             .retain(|listener, _| self.configured.contains(listener));
     }
 
-    /// The listeners that a reload doesn't have to open.
-    pub(crate) fn in_use(&self) -> BTreeSet<Listener> {
+    /// All listeners that are configured or still open. A reload doesn't have to open these.
+    pub(crate) fn configured_or_open(&self) -> BTreeSet<Listener> {
         &self.configured | &self.open
     }
 
@@ -52,16 +53,17 @@ impl ProxyListeners {
     pub(crate) fn missing_ports(&self) -> Ports {
         self.configured
             .difference(&self.open)
-            .map(Listener::port)
+            .map(Listener::transport_and_address)
             .collect()
     }
 
-    pub(super) fn has_retired(&self) -> bool {
+    pub(super) fn has_open_unconfigured_listener(&self) -> bool {
         !self.open.is_subset(&self.configured)
     }
 
-    /// Returns which sockets each of the proxy's `workers` has to add, and which listeners to
-    /// close. A listener that is no longer configured stays open if `keep` returns true for it.
+    /// Updates the set of open listeners to match the configuration. Returns which of the newly
+    /// `opened` sockets each of the proxy's `workers` has to add, and which listeners to close. A
+    /// listener that is no longer configured stays open if `keep` returns true for it.
     pub(crate) fn reconcile(
         &mut self,
         opened: Opened,
@@ -96,9 +98,10 @@ impl ProxyListeners {
         }
     }
 
-    /// Tries to open the missing listeners from time to time. Returns the result of an attempt that
-    /// has ended.
-    pub(super) fn retry(
+    /// Tries to open the configured listeners that are not open, on another thread and at most once
+    /// per `RETRY_INTERVAL`. Returns the new sockets when such an attempt has ended, otherwise
+    /// `None`.
+    pub(super) fn retry_missing_listeners(
         &mut self,
         config: &Config,
         launcher: &Arc<Launcher>,
@@ -117,11 +120,15 @@ impl ProxyListeners {
             self.retry_at = now + RETRY_INTERVAL;
             let (missing, own): (_, Ports) = (
                 &self.configured - &self.open,
-                self.open.iter().map(Listener::port).collect(),
+                self.open
+                    .iter()
+                    .map(Listener::transport_and_address)
+                    .collect(),
             );
             let settings = config.proxy.clone();
             let launcher = Arc::clone(launcher);
-            let open = move || listeners::open_free(missing, &own, &settings, &launcher);
+            let open =
+                move || listeners::open_where_port_is_free(missing, &own, &settings, &launcher);
             self.thread = thread::Builder::new()
                 .name("listeners".into())
                 .spawn(open)
@@ -141,7 +148,7 @@ mod tests {
         let two_listeners = chinthe_config::example()
             .replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
         let (before, .., core) = example::started(&two_listeners);
-        let open = listeners::configured(&before).collect();
+        let open = listeners::configured_listeners(&before).collect();
         let mut listeners = ProxyListeners {
             open,
             ..ProxyListeners::default()
@@ -149,7 +156,7 @@ mod tests {
         listeners.set_config(&example::node().0);
         assert_eq!(listeners.reconcile(Opened::new(), 1, |_| true).closed, []);
         assert_eq!(
-            listeners.in_use().len(),
+            listeners.configured_or_open().len(),
             2,
             "a listener that is kept is still in use"
         );

@@ -1,5 +1,6 @@
-//! The driver's part of the path checks, which the core plans: this machine's routes, the checks
-//! for the thread "health", and the problems that follow from their results.
+//! The control loop's part of the path checks: test connections that show whether clients can reach
+//! a service through a node. The core plans them. This module supplies the facts about this host,
+//! converts checks and results for the `health` thread, and derives the problems for the status.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,60 +13,70 @@ use crate::setup::Node;
 use crate::setup::settings::path_check_settings;
 use chinthe_config::{self as config, Active, Announce, Config};
 use chinthe_core::path_checks::{
-    Check, Clients, Host, Outcome, Path, Source, Way, addresses_at, own_port,
+    Check, Clients, Host, Outcome, Path, Source, Way, listening_addresses_at, port_id_at_node,
 };
 use chinthe_core::{Core, Holder, Indicator, Input, ListenerState, PortId, ServiceId, Time, VipId};
 use chinthe_health::{PathCheck, PathOutcome, PathSource};
 use chinthe_privileged::forwarding::conntrack_setting;
-use chinthe_privileged::probes::{last_served, tcp_listeners};
+use chinthe_privileged::probes::{tcp_listeners, time_since_last_client_data};
 use chinthe_proxy::Proxy;
 use chinthe_report::status::{
     CheckedPath, Excerpt, PathError, PathFault, Problem, local_port_name,
 };
 use chinthe_wire::{any_address, path_check, spread_check};
 
-/// How often the fill level of the conntrack table is read, and the routes for path checks are
-/// looked up.
+/// How often this host's listeners, its routes and the fill level of its conntrack table are read.
+/// The core needs them to plan and to judge path checks (test connections between nodes).
 const HOST_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the results of the path checks are searched for a failure, which makes the guard list
-/// the firewall's chains.
+/// How often the daemon looks whether other nodes' test connections to this node (path checks)
+/// fail. If they do, the guard process lists the firewall chains that may drop them.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
-/// How often the guard is asked for the clients at `local_ports` while a check of this node fails.
+/// How often the guard process is asked at which `local_ports` real clients arrive, while other
+/// nodes' test connections to this node (path checks) fail.
 const WATCH_INTERVAL: Duration = Duration::from_millis(80);
-/// How often the open connections are searched for a served client while no port of a VIP answers.
+/// How often the open connections are searched for recent traffic with real clients, while no test
+/// connection (path check) to a VIP of this node gets a reply.
 const ACTIVITY_INTERVAL: Duration = Duration::from_millis(250);
-/// How often the firewall's chains are read while a check of this node fails.
+/// How often the firewall's chains are listed while other nodes' test connections to this node
+/// (path checks) fail.
 const CHAINS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The facts about this host that may explain failed path checks: a full conntrack table, and
-/// firewall chains that drop packets.
+/// The facts about this host that may explain why test connections to its services (path checks)
+/// fail: a full conntrack table, firewall chains that drop packets, and full or missing listeners.
 #[derive(Default)]
 pub(crate) struct Paths {
-    /// The size of the kernel's conntrack table, while it is full.
+    /// The maximum size of the kernel's conntrack table if the table is full, otherwise `None`.
     full_table: Option<u64>,
     host_due: Time,
-    /// The firewall's chains that drop packets. Empty unless a check of this node fails.
+    /// The names of the firewall chains that drop packets. Empty unless other nodes' test
+    /// connections to this node (path checks) fail.
     pub(crate) dropping_chains: Vec<String>,
     search_due: Time,
     chains_due: Time,
     activity_due: Time,
-    /// The bytes that each service had sent to clients at the last of these searches.
+    /// How many bytes each UDP or kernel-forwarded service had sent to clients when
+    /// `read_client_activity` last ran. An increase shows that the service still serves clients.
     sent_bytes: BTreeMap<ServiceId, u64>,
     ports: Ports,
-    /// The ports of this node whose checks fail, such as `80/tcp`.
+    /// The ports of this node, such as `80/tcp`, to which other nodes' test connections (path
+    /// checks) fail.
     failing_ports: Excerpt<String>,
-    /// A port of `local_ports` has no listener, which explains a failed check without a firewall.
+    /// Whether no program listens at one of a VIP's `local_ports`. That explains a failed test
+    /// connection (path check), so the firewall is not suspected.
     lacks_listener: bool,
-    /// When the guard was last asked for the clients at `local_ports`; `None` if it doesn't record them.
+    /// When the guard process was last asked at which `local_ports` clients arrive. `None` while it
+    /// is not recording them.
     watched_at: Option<Time>,
-    /// The guard's reply, until the core has it.
+    /// The addresses of `local_ports` at which the guard process has seen clients. They are kept
+    /// here until they are passed to the core.
     pub(crate) served_local_ports: Vec<SocketAddr>,
 }
 
 impl Paths {
-    /// Inputs for the core's path checks: this host's routes and conntrack table once per
-    /// `HOST_INTERVAL`, and the clients that the proxy has served.
-    pub(crate) fn read_host(
+    /// Collects the facts with which the core plans and judges path checks (test connections
+    /// between nodes): this host's listeners, routes and conntrack table once per `HOST_INTERVAL`,
+    /// and the ports at which real clients were served.
+    pub(crate) fn collect_path_check_inputs(
         &mut self,
         core: &Core,
         Node {
@@ -78,32 +89,32 @@ impl Paths {
         let is_due = now >= self.host_due;
         let mut inputs = Vec::new();
         if is_due {
-            self.full_table = full_table();
+            self.full_table = conntrack_size_if_full();
             self.host_due = now + HOST_INTERVAL;
             proxy.maintain_source_ports();
             let sample = Sample {
                 listeners: tcp_listeners().unwrap_or_default(),
                 loads: proxy.loads(),
-                blocked: forwarding.blocked_services().collect(),
+                blocked: forwarding.services_blocked_by_firewall().collect(),
                 crowded: forwarding
-                    .crowded_backends(now)
+                    .backends_short_of_snat_ports(now)
                     .map(|crowded| crowded.service)
                     .collect(),
             };
-            let listeners = self.ports.update(sample, config, now);
+            let listeners = self.ports.update_listener_states(sample, config, now);
             self.lacks_listener = listeners
                 .0
                 .values()
                 .any(|state| *state == ListenerState::Missing);
             inputs.push(Input::Host(Host {
                 is_table_full: self.full_table.is_some(),
-                full_vips: self.ports.full_vips(&listeners, config),
+                full_vips: self.ports.vips_with_full_ports(&listeners, config),
                 listeners,
-                other_address: other_address(config, identity.address),
-                ..try_routes(core, config)
+                other_address: own_address_of_other_ip_version(config, identity.address),
+                ..look_up_path_check_routes(core, config)
             }));
         }
-        let is_watched = core.paths().watches_clients();
+        let is_watched = core.path_checks().needs_served_ports_report();
         let local_ports = std::mem::take(&mut self.served_local_ports);
         if is_due || is_watched {
             let total = proxy.loads().values().map(|load| load.connections).sum();
@@ -114,11 +125,11 @@ impl Paths {
                 .filter(|client| client.source != client.frontend.ip() && is_remote(client.source));
             let remote = remote.map(|client| (client.service, client.frontend));
             let local = local_ports.into_iter().map(|at| (ServiceId::default(), at));
-            let silent: BTreeSet<IpAddr> = core.silent_addresses().collect();
+            let silent: BTreeSet<IpAddr> = core.unreachable_held_addresses().collect();
             let mut report = Clients {
                 total,
                 served: BTreeSet::new(),
-                last_served: self.read_activity(&silent, config, proxy, now),
+                last_served: self.read_client_activity(&silent, config, proxy, now),
             };
             for (service, at) in remote.chain(local) {
                 report.served.insert(PortId::new(service, at));
@@ -131,8 +142,10 @@ impl Paths {
         inputs
     }
 
-    /// How long ago an open connection or a UDP session was served at each of the `silent` addresses.
-    fn read_activity(
+    /// For each of the `silent` addresses (VIPs of this node at which test connections get no
+    /// reply), how long ago a real client was last served there. Addresses without such a client
+    /// are left out. The result is empty if the last call was less than `ACTIVITY_INTERVAL` ago.
+    fn read_client_activity(
         &mut self,
         silent: &BTreeSet<IpAddr>,
         config: &Config,
@@ -146,7 +159,7 @@ impl Paths {
             return BTreeMap::new();
         }
         self.activity_due = now + ACTIVITY_INTERVAL;
-        let mut ages = last_served(silent, is_remote).unwrap_or_default();
+        let mut ages = time_since_last_client_data(silent, is_remote).unwrap_or_default();
         // The clients of these services have no socket. Their counters don't tell the VIPs apart.
         let services = config.services.iter().filter(|service| {
             service.transport == config::Transport::Udp
@@ -159,7 +172,11 @@ impl Paths {
                 .map_or(0, |counters| counters.bytes.sent);
             let before = self.sent_bytes.insert(service.id, sent);
             if before.is_some_and(|before| before < sent) {
-                let is_served = |ip: &&IpAddr| addresses_at(**ip, &service.listen).next().is_some();
+                let is_served = |ip: &&IpAddr| {
+                    listening_addresses_at(**ip, &service.listen)
+                        .next()
+                        .is_some()
+                };
                 ages.extend(
                     silent
                         .iter()
@@ -171,14 +188,16 @@ impl Paths {
         ages
     }
 
-    /// Whether the guard has to record the clients at `local_ports`, if an order about that is due.
-    pub(crate) fn take_watch_order(
+    /// Returns the order that is due for the guard process about the clients at `local_ports`:
+    /// `Some(true)` to record and report them, `Some(false)` to stop that, and `None` if no order
+    /// is due.
+    pub(crate) fn take_client_recording_order(
         &mut self,
         core: &Core,
         config: &Config,
         now: Time,
     ) -> Option<bool> {
-        if !core.paths().watches_clients()
+        if !core.path_checks().needs_served_ports_report()
             || config.vips.iter().all(|vip| vip.local_ports.is_empty())
         {
             return self.watched_at.take().map(|_| false);
@@ -193,8 +212,15 @@ impl Paths {
         Some(true)
     }
 
-    /// Whether the guard has to read the firewall's chains now.
-    pub(crate) fn are_chains_due(&mut self, core: &Core, config: &Config, now: Time) -> bool {
+    /// Whether the guard process has to list the firewall chains that drop packets now, because
+    /// other nodes' test connections to this node fail without another known cause. Also schedules
+    /// the next listing.
+    pub(crate) fn is_firewall_listing_due(
+        &mut self,
+        core: &Core,
+        config: &Config,
+        now: Time,
+    ) -> bool {
         if now < self.search_due {
             return false;
         }
@@ -205,8 +231,9 @@ impl Paths {
                 (Way::Backend { .. }, Outcome::Fails(_))
             )
         };
-        let has_other_cause = self.lacks_listener || core.paths().outcomes().any(misses_backend);
-        if has_other_cause || !core.is_unreachable() {
+        let has_other_cause =
+            self.lacks_listener || core.path_checks().outcomes().any(misses_backend);
+        if has_other_cause || !core.seems_unreachable() {
             self.dropping_chains = Vec::new();
             self.chains_due = now;
             return false;
@@ -214,7 +241,9 @@ impl Paths {
         let is_due = now >= self.chains_due;
         if is_due {
             self.chains_due = now + CHAINS_INTERVAL;
-            self.failing_ports = failing_ports(core, config).into_iter().collect();
+            self.failing_ports = ports_failing_path_checks(core, config)
+                .into_iter()
+                .collect();
         }
         is_due
     }
@@ -225,9 +254,9 @@ impl Paths {
         main_source: impl Fn(ServiceId) -> Option<chinthe_proxy::Source>,
     ) -> Vec<Problem> {
         let failures = core
-            .paths()
+            .path_checks()
             .outcomes()
-            .filter_map(|(path, outcome)| fault(path, outcome, core));
+            .filter_map(|(path, outcome)| path_fault_from_outcome(path, outcome, core));
         let chains = Some(&self.dropping_chains[..]).filter(|chains| !chains.is_empty());
         let faults = failures.chain(chains.map(|chains| PathFault::Firewall {
             // Remove duplicate names, because the IPv4 and IPv6 tables have chains with the same
@@ -237,25 +266,23 @@ impl Paths {
         }));
         let mut problems: Vec<_> = faults.map(|fault| Problem::PathFails { fault }).collect();
         problems.extend(self.ports.problems(main_source));
-        problems.extend(
-            core.paths()
-                .blocked()
-                .filter_map(|(path, are_clients_seen)| {
-                    Some(Problem::PathCheckBlocked {
-                        service: checked_name(path, core)?,
-                        address: path.address,
-                        are_clients_seen,
-                    })
-                }),
-        );
+        problems.extend(core.path_checks().checks_blocked_by_firewall().filter_map(
+            |(path, are_clients_seen)| {
+                Some(Problem::PathCheckBlocked {
+                    service: checked_service_name(path, core)?,
+                    address: path.address,
+                    are_clients_seen,
+                })
+            },
+        ));
         for vip in core.vips() {
             let name = || vip.name().to_owned();
-            if vip.is_marked() {
+            if vip.has_failed_in_last_hold() {
                 problems.push(Problem::PathAvoided { vip: name() });
             }
             // A closed port is reported by the node that checks it. Backends and checks have
             // problems of their own.
-            let mut lost = BTreeSet::from_iter(vip.lost_listeners());
+            let mut lost = BTreeSet::from_iter(vip.listeners_missing_since_last_hold());
             lost.extend(core.unchecked_missing_listeners(vip));
             let lost = lost.into_iter().map(Indicator::Listener);
             let unproven = lost.filter(|listener| !vip.own_failures().contains(listener));
@@ -293,7 +320,7 @@ impl Paths {
     }
 }
 
-fn failing_ports(core: &Core, config: &Config) -> BTreeSet<String> {
+fn ports_failing_path_checks(core: &Core, config: &Config) -> BTreeSet<String> {
     // The checks of this node's own addresses have the unspecified ones in their ids.
     let any = vec![IpAddr::from([0_u8; 4]), IpAddr::from([0_u8; 16])];
     let ips = [any, config.vip_addresses()].concat();
@@ -309,10 +336,11 @@ fn failing_ports(core: &Core, config: &Config) -> BTreeSet<String> {
         .flat_map(|vip| &vip.local_ports)
         .map(|port| (ServiceId::default(), *port, "tcp"));
     let failing = of_services.chain(local).filter(|(id, port, protocol)| {
-        let is_failing = |port| core.paths().is_failing(port);
+        let is_failing = |port| core.path_checks().is_own_port_failing(port);
         let mut addresses = ips.iter().map(|ip| SocketAddr::new(*ip, *port));
         addresses.any(|at| {
-            is_failing(PortId::new(*id, at)) || *protocol == "tcp" && is_failing(own_port(None, at))
+            is_failing(PortId::new(*id, at))
+                || *protocol == "tcp" && is_failing(port_id_at_node(None, at))
         })
     });
     failing
@@ -320,9 +348,9 @@ fn failing_ports(core: &Core, config: &Config) -> BTreeSet<String> {
         .collect()
 }
 
-/// Converts a path check that the core has planned into an order for the `health` thread. `None` if
-/// a reload has removed its service.
-pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
+/// Converts a path check (a test connection to a service) that the core has planned into an order
+/// for the `health` thread. `None` if a reload has removed its service.
+pub(crate) fn path_check_for_health_thread(check: Check, config: &Config) -> Option<PathCheck> {
     let Check {
         path,
         source,
@@ -365,7 +393,7 @@ pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
 }
 
 /// Converts the result of a path check from the `health` thread into the core's type.
-pub(crate) fn outcome(outcome: &PathOutcome) -> Outcome {
+pub(crate) fn to_core_outcome(outcome: &PathOutcome) -> Outcome {
     match outcome {
         PathOutcome::Works => Outcome::Works,
         PathOutcome::Lossy => Outcome::Lossy,
@@ -375,16 +403,17 @@ pub(crate) fn outcome(outcome: &PathOutcome) -> Outcome {
     }
 }
 
-/// For each service and local port of a VIP, by name, whether this node's path checks of it pass.
-pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<String, bool> {
+/// Whether this node's test connections (path checks) to the VIP `id` succeed, by the name of the
+/// checked service or local port.
+pub(crate) fn path_check_results_of_vip(core: &Core, id: VipId) -> BTreeMap<String, bool> {
     let mut results = BTreeMap::new();
     for (path, outcome) in core
-        .paths()
+        .path_checks()
         .outcomes()
         .filter(|(_, outcome)| !matches!(outcome, Outcome::Impossible | Outcome::Full))
     {
         if matches!(path.way, Way::Vip { vip, .. } | Way::Ring { vip, .. } | Way::Router { vip } if vip == id)
-            && let Some(service) = checked_name(path, core)
+            && let Some(service) = checked_service_name(path, core)
         {
             *results.entry(service).or_insert(true) &=
                 matches!(outcome, Outcome::Works | Outcome::Blocked { .. });
@@ -393,15 +422,16 @@ pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<String, bool> {
     results
 }
 
-/// The name by which a problem refers to the service or the local program behind a path.
-fn checked_name(path: &Path, core: &Core) -> Option<String> {
+/// The name of the service that a path check connects to or, if another local program serves the
+/// port, a name for that port. `None` if the service no longer exists.
+fn checked_service_name(path: &Path, core: &Core) -> Option<String> {
     match path.service {
         Some(id) => Some(core.service(id)?.name().into()),
         None => Some(local_port_name(path.address.port())),
     }
 }
 
-fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
+fn path_fault_from_outcome(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
     let error = match outcome {
         Outcome::Works | Outcome::Blocked { .. } | Outcome::Full | Outcome::Impossible => {
             return None;
@@ -439,16 +469,18 @@ fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
         Way::Backend { source, .. } => CheckedPath::Backend { source },
     };
     Some(PathFault::Check {
-        service: checked_name(checked, core)?,
+        service: checked_service_name(checked, core)?,
         address: checked.address,
         path,
         error,
     })
 }
 
-/// Finds a source address for the path checks of each VIP address that this node has itself, as a
-/// member of the VIP's ring. Also finds the addresses without a default route.
-fn try_routes(core: &Core, config: &Config) -> Host {
+/// Looks up routes for the VIPs whose addresses this node has configured locally because it shares
+/// their connections with other nodes (the VIP's ring). Returns a source address for the test
+/// connections to each such address, and the addresses that lack the default route that
+/// `active = "all"` needs.
+fn look_up_path_check_routes(core: &Core, config: &Config) -> Host {
     let has_ring = |vip: &&config::Vip| {
         vip.active == Active::All
             || core
@@ -471,9 +503,9 @@ fn try_routes(core: &Core, config: &Config) -> Host {
         let checked = services
             .iter()
             .chain(&local)
-            .flat_map(|service| service.frontends(&addresses));
+            .flat_map(|service| service.addresses_to_check_at_vip(&addresses));
         for ip in checked.map(|at| at.ip()).collect::<BTreeSet<_>>() {
-            let by_default_route = source_for(spread_check::foreign_address(ip));
+            let by_default_route = source_address_for(spread_check::foreign_address(ip));
             let has_default_route = by_default_route.is_some();
             // On a node that doesn't hold the VIP, the lookup misses the VIP's own routes.
             let brings_route = vip
@@ -487,13 +519,13 @@ fn try_routes(core: &Core, config: &Config) -> Host {
             // The route to the VIP itself is local, so ask for the source address towards a
             // neighbouring address, the default route or another node instead.
             let address = match vip.announce {
-                Announce::Arp => neighbours_of(ip)
+                Announce::Arp => neighbouring_addresses(ip)
                     .filter(|ip| !vips.contains(ip))
-                    .find_map(source_for),
+                    .find_map(source_address_for),
                 Announce::Route => by_default_route.or_else(|| {
                     members
                         .filter(|member| member.is_ipv4() == ip.is_ipv4())
-                        .find_map(source_for)
+                        .find_map(source_address_for)
                 }),
             };
             let address = address.filter(|address| !vips.contains(address));
@@ -507,34 +539,36 @@ fn try_routes(core: &Core, config: &Config) -> Host {
     }
 }
 
-/// This node's own address near the first VIP that has another IP version than `node_address`.
-fn other_address(config: &Config, node_address: IpAddr) -> Option<IpAddr> {
+/// This node's own address in the other IP version than `node_address`: the source address that the
+/// kernel chooses for the neighbours of the first VIP of that version. `None` if there is no such
+/// VIP or no usable address.
+fn own_address_of_other_ip_version(config: &Config, node_address: IpAddr) -> Option<IpAddr> {
     let vips = config.vip_addresses();
     let is_vip = |ip: &IpAddr| vips.contains(ip);
     let vip = *vips
         .iter()
         .find(|ip| ip.is_ipv4() != node_address.is_ipv4())?;
-    let own = neighbours_of(vip)
+    let own = neighbouring_addresses(vip)
         .filter(|ip| !is_vip(ip))
-        .find_map(source_for)?;
+        .find_map(source_address_for)?;
     let is_link_local = matches!(own, IpAddr::V6(ip) if ip.is_unicast_link_local());
     (!is_vip(&own) && !is_link_local).then_some(own)
 }
 
-/// Whether a client is on another machine.
+/// Whether the address `client` belongs to another machine than this one.
 fn is_remote(client: IpAddr) -> bool {
-    source_for(client) != Some(client)
+    source_address_for(client) != Some(client)
 }
 
-/// The address that the kernel chooses for packets to `target`. `None` without a route.
-fn source_for(target: IpAddr) -> Option<IpAddr> {
+/// The source address that the kernel chooses for packets to `target`. `None` without a route.
+fn source_address_for(target: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((any_address(target), 0)).ok()?;
     socket.connect((target, spread_check::PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
 /// The eight addresses that differ from `address` in a single bit of the last byte.
-fn neighbours_of(address: IpAddr) -> impl Iterator<Item = IpAddr> {
+fn neighbouring_addresses(address: IpAddr) -> impl Iterator<Item = IpAddr> {
     (0..8).map(move |bit| match address {
         IpAddr::V4(address) => IpAddr::V4((address.to_bits() ^ 1 << bit).into()),
         IpAddr::V6(address) => IpAddr::V6((address.to_bits() ^ 1 << bit).into()),
@@ -543,7 +577,7 @@ fn neighbours_of(address: IpAddr) -> impl Iterator<Item = IpAddr> {
 
 /// The size of the kernel's table of tracked connections, if it is full. Some entries expire all
 /// the time, so 99 % count as full.
-fn full_table() -> Option<u64> {
+fn conntrack_size_if_full() -> Option<u64> {
     let count = conntrack_setting("nf_conntrack_count").filter(|count| *count > 0)?;
     conntrack_setting("nf_conntrack_max").filter(|size| *size > 0 && count >= size - size / 100)
 }

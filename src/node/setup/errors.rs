@@ -1,4 +1,4 @@
-//! Why a node can't start, or can't apply a configuration.
+//! The errors of a node that can't start, or can't apply a configuration.
 
 use std::io;
 
@@ -24,14 +24,14 @@ impl From<RunError> for ErrorReport {
     }
 }
 
-pub(crate) fn thread_error(error: &io::Error) -> Failure {
+pub(crate) fn start_resource_error(error: &io::Error) -> Failure {
     Failure::new(
         format!("can't start: {error}"),
         "see `ulimit -n` and `ulimit -u`",
     )
 }
 
-pub(crate) fn launcher_error(error: &io::Error) -> Failure {
+pub(crate) fn launcher_read_error(error: &io::Error) -> Failure {
     Failure::new(
         format!("the launcher has not read the configuration: {error}"),
         "`chinthe run` may wait for a disk; try again",

@@ -1,4 +1,4 @@
-//! The number of a daemon in its network namespace.
+//! The instance number, which distinguishes the daemons in one network namespace.
 //!
 //! Several daemons can run in one network namespace, each with its own addresses and ports. The
 //! number tells apart what they change in the kernel.
@@ -17,7 +17,7 @@ pub(crate) struct Instance {
 
 impl Instance {
     /// Reserves the lowest instance number that no other daemon has. Usually that is 1.
-    pub(crate) fn claim() -> Self {
+    pub(crate) fn reserve_lowest_free() -> Self {
         let claim = |number| {
             let name = SocketAddr::from_abstract_name(format!("chinthe-instance-{number}")).ok()?;
             Some(Self {
@@ -46,12 +46,14 @@ impl Instance {
         })
     }
 
-    /// The socket that reserves the number. An upgrade passes it on.
+    /// The abstract Unix socket whose name reserves this instance number. An upgrade passes it to
+    /// the new daemon. `None` if no number could be reserved.
     pub(crate) fn socket(&self) -> Option<BorrowedFd<'_>> {
         self.socket.as_ref().map(AsFd::as_fd)
     }
 
-    /// The instance number, from 1 to 255.
+    /// The number that distinguishes this daemon from others in the same network namespace, from 1
+    /// to 255.
     pub(crate) fn number(&self) -> u8 {
         self.number
     }
@@ -63,8 +65,8 @@ mod tests {
 
     #[test]
     fn two_daemons_have_different_numbers() {
-        let first = Instance::claim();
-        let second = Instance::claim();
+        let first = Instance::reserve_lowest_free();
+        let second = Instance::reserve_lowest_free();
         assert_ne!(first.number(), second.number());
     }
 }

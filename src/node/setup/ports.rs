@@ -8,30 +8,31 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use chinthe_config::{Config, Failure, Transport};
 use chinthe_privileged::probes::tcp_listeners;
 
-/// The addresses to which sockets of this node are bound.
+/// A set of socket addresses, each with TCP or UDP, at which this node listens or has to listen.
 pub(crate) type Ports = BTreeSet<(Transport, SocketAddr)>;
 
 /// What a node uses a port for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortUse<'a> {
-    /// The messages of the other nodes.
+    /// The port receives the messages of the other nodes of the cluster.
     Peers,
-    /// `admin.listen`
+    /// The port is that of the admin server's option `admin.listen`.
     Admin,
-    /// `admin.node_port`
+    /// The port is that of `admin.node_port`, the admin server's listener at the node's own
+    /// address.
     NodePort,
-    /// The clients of the service with this name.
+    /// The port accepts the clients of the service with this name.
     Service(&'a str),
 }
 
-/// The state of a port that no other program has.
+/// The result of testing a port that the node needs, if no other program occupies it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortState {
-    /// No socket has the port.
+    /// No socket is bound to the port.
     Free,
-    /// The running daemon has the port.
+    /// The running daemon of this node is already bound to the port.
     Own,
-    /// This process may not bind the port, and sees no socket on it.
+    /// This process lacks the permission to bind the port, but the kernel lists no socket on it.
     Privileged,
 }
 
@@ -39,15 +40,16 @@ pub enum PortState {
 pub struct TriedPort<'a> {
     /// What the node needs the port for.
     pub purpose: PortUse<'a>,
-    /// The address to bind.
+    /// The IP address and port at which the node has to listen.
     pub address: SocketAddr,
     /// The port's state, or the error of the bind.
     pub state: io::Result<PortState>,
 }
 
-/// Tries the ports of the services and of the admin server on the node with the address `node`. The
-/// running daemon has `own_services` and `own_admin`.
-pub(crate) fn try_configured<'a>(
+/// Tests whether the ports that `config` needs for its services and its admin server are free.
+/// `node` is this node's IP address. `own_services` and `own_admin` are the ports of the running
+/// daemon, which count as available.
+pub(crate) fn probe_configured_ports<'a>(
     config: &'a Config,
     node: IpAddr,
     own_services: &Ports,
@@ -59,7 +61,7 @@ pub(crate) fn try_configured<'a>(
             ports.push(TriedPort {
                 purpose: PortUse::Service(&service.name),
                 address,
-                state: try_port(service.transport, address, own_services),
+                state: probe_port(service.transport, address, own_services),
             });
         }
     }
@@ -67,13 +69,14 @@ pub(crate) fn try_configured<'a>(
         ports.push(TriedPort {
             purpose,
             address,
-            state: try_admin_port(address, own_admin),
+            state: probe_admin_port(address, own_admin),
         });
     }
     ports
 }
 
-/// The TCP addresses of the admin server on the node with the address `node`.
+/// The TCP addresses at which the admin server has to listen, each with the option that sets it.
+/// `node` is this node's IP address.
 pub(crate) fn admin_ports(
     config: &Config,
     node: IpAddr,
@@ -84,8 +87,9 @@ pub(crate) fn admin_ports(
     listen.into_iter().chain(node_port)
 }
 
-/// Finds out whether the admin server could listen at `address`. It listens at `own` now.
-fn try_admin_port(address: SocketAddr, own: &[SocketAddr]) -> io::Result<PortState> {
+/// Tests whether the admin server could listen at `address`. `own` has the addresses at which the
+/// running admin server listens, which count as available.
+fn probe_admin_port(address: SocketAddr, own: &[SocketAddr]) -> io::Result<PortState> {
     // Unlike that of a service, this listener at `[::]` also has the IPv4 port.
     let is_own = |own: &SocketAddr| {
         let has_wildcard = own.ip().is_unspecified() || address.ip().is_unspecified();
@@ -94,16 +98,17 @@ fn try_admin_port(address: SocketAddr, own: &[SocketAddr]) -> io::Result<PortSta
     if own.iter().any(is_own) {
         return Ok(PortState::Own);
     }
-    interpret_bind(
+    port_state_from_bind_result(
         TcpListener::bind(address).map(drop),
         Transport::Tcp,
         address,
     )
 }
 
-/// Fails if another process has this port. Opening the real listener would not show that, because
-/// daemons of the same user can share a port with `SO_REUSEPORT`.
-pub(crate) fn try_port(
+/// Tests whether `address` is free or among this node's `own` ports, and fails if another process
+/// has it. Opening the real listener would not show that, because daemons of the same user can
+/// share a port with `SO_REUSEPORT`.
+pub(crate) fn probe_port(
     transport: Transport,
     address: SocketAddr,
     own: &Ports,
@@ -113,22 +118,27 @@ pub(crate) fn try_port(
     }
     let is_own = |bound: SocketAddr| {
         own.iter()
-            .any(|(used, own)| *used == transport && overlap(*own, bound))
+            .any(|(used, own)| *used == transport && listen_addresses_overlap(*own, bound))
     };
     if !is_own(address) {
         let bound = chinthe_proxy::check_port_is_free(transport, address);
-        return interpret_bind(bound, transport, address);
+        return port_state_from_bind_result(bound, transport, address);
     }
     // A service moves between `*:80` and one address with that port, so a bind would fail anyway.
-    if sockets_at(transport, address).into_iter().all(is_own) {
+    if listeners_overlapping(transport, address)
+        .into_iter()
+        .all(is_own)
+    {
         Ok(PortState::Own)
     } else {
         Err(ErrorKind::AddrInUse.into())
     }
 }
 
-/// Without the permission for a port below 1024, the kernel's list of sockets decides.
-fn interpret_bind(
+/// Converts the result `bound` of a test bind to `address` into the port's state. If the bind
+/// lacked the permission, as for a port below 1024, the kernel's list of sockets shows whether the
+/// port is in use.
+fn port_state_from_bind_result(
     bound: io::Result<()>,
     transport: Transport,
     address: SocketAddr,
@@ -136,19 +146,20 @@ fn interpret_bind(
     match bound {
         Ok(()) => Ok(PortState::Free),
         Err(error) if error.kind() != ErrorKind::PermissionDenied => Err(error),
-        Err(_) if sockets_at(transport, address).is_empty() => Ok(PortState::Privileged),
+        Err(_) if listeners_overlapping(transport, address).is_empty() => Ok(PortState::Privileged),
         Err(_) => Err(ErrorKind::AddrInUse.into()),
     }
 }
 
 /// Whether two listeners at these addresses would compete for a client.
-pub(crate) fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
+pub(crate) fn listen_addresses_overlap(a: SocketAddr, b: SocketAddr) -> bool {
     let has_wildcard = a.ip().is_unspecified() || b.ip().is_unspecified();
     a.port() == b.port() && a.is_ipv4() == b.is_ipv4() && (has_wildcard || a.ip() == b.ip())
 }
 
-/// The listeners of all programs that overlap with `address`.
-fn sockets_at(transport: Transport, address: SocketAddr) -> Vec<SocketAddr> {
+/// The addresses of all listening sockets on this host, of any program, that would compete for
+/// clients with a listener at `address`.
+fn listeners_overlapping(transport: Transport, address: SocketAddr) -> Vec<SocketAddr> {
     let mut sockets: Vec<_> = match transport {
         Transport::Tcp => tcp_listeners()
             .into_iter()
@@ -166,11 +177,12 @@ fn sockets_at(transport: Transport, address: SocketAddr) -> Vec<SocketAddr> {
                 .collect()
         }
     };
-    sockets.retain(|socket| overlap(*socket, address));
+    sockets.retain(|socket| listen_addresses_overlap(*socket, address));
     sockets
 }
 
-/// Reads a line of `/proc/net/udp`. An address consists of 32-bit words in the host's byte order.
+/// Parses the local address and port from a line of `/proc/net/udp` or `/proc/net/udp6`. The
+/// address consists of hexadecimal 32-bit words in the host's byte order.
 fn parse_local_address(line: &str) -> Option<SocketAddr> {
     let (digits, port) = line.split_whitespace().nth(1)?.split_once(':')?;
     let mut octets = Vec::new();
@@ -208,7 +220,7 @@ mod tests {
         let address = socket.local_addr().unwrap();
         let own = Ports::from([(Transport::Udp, address)]);
         let wildcard = SocketAddr::from(([0; 4], address.port()));
-        let tried = || try_port(Transport::Udp, wildcard, &own).map_err(|error| error.kind());
+        let tried = || probe_port(Transport::Udp, wildcard, &own).map_err(|error| error.kind());
         assert_eq!(tried(), Ok(PortState::Own));
         let _other_program = UdpSocket::bind(("127.0.0.53", address.port())).unwrap();
         assert_eq!(tried(), Err(ErrorKind::AddrInUse));

@@ -1,5 +1,6 @@
-//! The checks of the configuration and of the files that it names. They are the first part of the
-//! trial, and all of it for a start, an upgrade and the restart after a crash.
+//! The validation of the configuration, and of the files that it names, against this host. A start,
+//! an upgrade and the restart after a crash run only these checks. For a reload they are the first
+//! part of the configuration's trial.
 //!
 //! They change nothing. What can only be found out by doing it follows later, for example whether a
 //! listener can be opened.
@@ -16,11 +17,13 @@ use socket2::{Domain, Socket, Type};
 use super::Node;
 use super::errors::RunError;
 use super::listeners::{self, Listener};
-use super::ports::{PortUse, Ports, admin_ports, node_port_error, overlap, try_configured};
+use super::ports::{
+    PortUse, Ports, admin_ports, listen_addresses_overlap, node_port_error, probe_configured_ports,
+};
 use super::voters::RunningVoters;
 use super::vrf::check_outside_vrf;
 use chinthe_config::{self as config, Config, Failure, Identity, Lint, Secret, Transport};
-use chinthe_privileged::forwarding::{Missing, missing_for};
+use chinthe_privileged::forwarding::{Missing, missing_sysctl_for_config};
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
 use chinthe_privileged::launcher::privileges::User;
 use chinthe_report::admin::{self, Certificate, Token};
@@ -38,7 +41,7 @@ pub(crate) struct Valid {
     pub(crate) secrets: Vec<Secret>,
     pub(crate) token: Option<Token>,
     pub(crate) certificate: Option<Certificate>,
-    /// The interface of each VIP on this node.
+    /// The name of each VIP's network interface on this node, in the order of the configuration.
     pub(crate) interfaces: Vec<String>,
 }
 
@@ -62,11 +65,13 @@ pub(crate) struct Running {
     /// The interfaces of the running VIPs. A reload accepts them even if they are missing at the
     /// moment.
     interfaces: BTreeSet<String>,
-    /// The ports of the services. A new daemon takes them from the sockets that it inherits.
+    /// The ports at which the running node's services listen. In an upgrade, the new daemon derives
+    /// them from the sockets that it inherits.
     pub(crate) ports: Ports,
     pub(crate) admin_ports: Vec<SocketAddr>,
     lacks_forwarding: bool,
-    /// `None` without a majority.
+    /// The nodes that vote in the running node's quorum. `None` unless it has
+    /// `quorum = "majority"`.
     pub(crate) voters: Option<RunningVoters>,
 }
 
@@ -79,22 +84,23 @@ impl Running {
             admin_ports: admin_ports.map(|(_, address)| address).collect(),
             interfaces: config.vip_interfaces(node),
             ports,
-            lacks_forwarding: missing_for(config, node).is_some(),
+            lacks_forwarding: missing_sysctl_for_config(config, node).is_some(),
             voters,
         }
     }
 
-    /// Whether a socket for `listener` would take datagrams from the running proxy as soon as it is
-    /// bound.
+    /// Whether a new UDP socket for `listener` would take datagrams away from a socket of the
+    /// running proxy as soon as it is bound, because their addresses overlap.
     pub(crate) fn loses_datagrams_to(&self, listener: Listener) -> bool {
         let competes = |(transport, address): &(Transport, SocketAddr)| {
-            *transport == Transport::Udp && overlap(*address, listener.address)
+            *transport == Transport::Udp && listen_addresses_overlap(*address, listener.address)
         };
         listener.transport == Transport::Udp && self.ports.iter().any(competes)
     }
 
-    /// Checks that the node may continue with the voters of `config`.
-    pub(crate) fn check_voters(&self, config: &Config) -> Result<(), Failure> {
+    /// Checks that the running node can safely switch to the list of voting nodes in `config`.
+    /// Always passes if the node runs without `quorum = "majority"`.
+    pub(crate) fn check_voter_change(&self, config: &Config) -> Result<(), Failure> {
         self.voters
             .as_ref()
             .map_or(Ok(()), |voters| voters.check_change(config))
@@ -109,22 +115,23 @@ impl Valid {
     }
 }
 
-/// Checks `files` against this host. `find_node` returns the node's name and address.
+/// Parses the configuration `files`, and checks them against this host. `find_node` returns this
+/// node's name and address for the parsed configuration.
 pub(crate) fn validate(
     files: &Files,
     find_node: impl FnOnce(&Config) -> Result<Identity, Failure>,
     before: Before<'_>,
 ) -> Result<Valid, RunError> {
-    let (mut config, lints) = files.load().map_err(RunError::Config)?;
+    let (mut config, lints) = files.parse_config().map_err(RunError::Config)?;
     let digest = config::digest(&config);
     let identity = find_node(&config)?;
-    let open = |path: &Path| files.open(path);
+    let open = |path: &Path| files.open_copy_of(path);
     let secrets = config::read_secrets(&config::secret_path(&config), open)?;
     let FromHost {
         token,
         certificate,
         interfaces,
-    } = check_host(&mut config, &identity, before, open)?;
+    } = check_config_against_host(&mut config, &identity, before, open)?;
     let node = Node {
         config: config.into(),
         identity,
@@ -142,26 +149,27 @@ pub(crate) fn validate(
     })
 }
 
-/// What the node needs from its host.
+/// The values that the validation of a configuration has read from this host: the admin server's
+/// token and certificate, and the VIPs' interfaces.
 pub(crate) struct FromHost {
     /// The admin server's token.
     token: Option<Token>,
     /// The admin server's certificate.
     certificate: Option<Certificate>,
-    /// The interface of each VIP.
+    /// The name of each VIP's network interface on this node, in the order of the configuration.
     interfaces: Vec<String>,
 }
 
 /// Checks a parsed configuration against this host, and completes it for this node. `open` opens
 /// the files that it names.
-pub(crate) fn check_host(
+pub(crate) fn check_config_against_host(
     config: &mut Config,
     identity: &Identity,
     before: Before<'_>,
     open: impl Fn(&Path) -> io::Result<File> + Copy,
 ) -> Result<FromHost, Failure> {
     if let Before::Running(running) = before {
-        running.check_voters(config)?;
+        running.check_voter_change(config)?;
     }
     let token = config
         .admin
@@ -174,16 +182,16 @@ pub(crate) fn check_host(
         reduce_to_witness(config);
         Vec::new()
     } else {
-        vip_interfaces(config, &identity.name, before)?
+        find_and_check_vip_interfaces(config, &identity.name, before)?
     };
     chinthe_health::read_client_certificates(config, open)?;
-    check_forwarding(config, &identity.name, before)?;
+    check_kernel_forwarding(config, &identity.name, before)?;
     match before {
-        Before::Stopped => check_ports(config, identity, &Running::default())?,
+        Before::Stopped => check_ports_are_free(config, identity, &Running::default())?,
         // After a crash, a port that another program has taken doesn't prevent the start. The node
         // runs without that listener, and reports it.
         Before::Crashed => {}
-        Before::Running(running) => check_ports(config, identity, running)?,
+        Before::Running(running) => check_ports_are_free(config, identity, running)?,
     }
     Ok(FromHost {
         token,
@@ -192,8 +200,12 @@ pub(crate) fn check_host(
     })
 }
 
-fn check_ports(config: &Config, identity: &Identity, running: &Running) -> Result<(), Failure> {
-    for port in try_configured(
+fn check_ports_are_free(
+    config: &Config,
+    identity: &Identity,
+    running: &Running,
+) -> Result<(), Failure> {
+    for port in probe_configured_ports(
         config,
         identity.address,
         &running.ports,
@@ -209,8 +221,8 @@ fn check_ports(config: &Config, identity: &Identity, running: &Running) -> Resul
     Ok(())
 }
 
-/// Checks the options that only a process with the privileges of a start can try. Returns the
-/// daemon's user.
+/// Checks the options `congestion_control` and `user`, which only a starting daemon can test,
+/// before it gives up its privileges. Returns the user that the daemon will run as.
 pub(crate) fn check_start_options(config: &Config) -> Result<User, Failure> {
     if let Some(name) = &config.proxy.congestion_control {
         chinthe_proxy::check_congestion_control(name)
@@ -247,8 +259,8 @@ fn user_error(config: &Config, error: &io::Error) -> Failure {
     )
 }
 
-/// Removes the services and checks from the configuration of a witness, which only votes on the
-/// VIPs.
+/// Removes the services and checks from the configuration of a witness: a node that only votes on
+/// which node holds a VIP, and never holds one itself.
 fn reduce_to_witness(config: &mut Config) {
     // The witness passes the overrides of these backends on, and must not end them.
     for service in config.services.drain(..) {
@@ -266,7 +278,11 @@ fn reduce_to_witness(config: &mut Config) {
     }
 }
 
-fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec<String>, Failure> {
+fn find_and_check_vip_interfaces(
+    config: &Config,
+    node: &str,
+    before: Before<'_>,
+) -> Result<Vec<String>, Failure> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).map_err(|error| {
         Failure::new(format!("can't open a socket: {error}"), "see `ulimit -n`")
     })?;
@@ -298,8 +314,8 @@ fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec
 /// Refuses a reload that needs kernel forwarding which this host lacks, because the running node
 /// would lose its VIPs. A starting node is not refused: it holds no VIP, waits for the setting, and
 /// reports it.
-fn check_forwarding(config: &Config, node: &str, before: Before<'_>) -> Result<(), Failure> {
-    match (before, missing_for(config, node)) {
+fn check_kernel_forwarding(config: &Config, node: &str, before: Before<'_>) -> Result<(), Failure> {
+    match (before, missing_sysctl_for_config(config, node)) {
         (
             Before::Running(Running {
                 lacks_forwarding: false,

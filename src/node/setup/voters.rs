@@ -1,33 +1,37 @@
-//! The check that a running node may continue with another list of voters, and its messages.
+//! The check that a reload changes the voters safely, and its error messages. The voters are the
+//! nodes in `cluster.nodes`, whose majority decides with `quorum = "majority"`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::settings::voters;
+use super::settings::configured_voters;
 use chinthe_config::{Config, Failure};
 use chinthe_core::{ChangeError, Core, KnownLists, MemberId, Shortage, Time};
 use chinthe_report::status::list;
 use chinthe_wire::member_id;
 
-/// The list of voters that a node with `quorum = "majority"` is running with.
+/// The voting nodes (`cluster.nodes`) with which a node with `quorum = "majority"` is running, and
+/// the facts that decide whether a reload may change them.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RunningVoters {
     names: BTreeSet<String>,
     lists: KnownLists,
-    /// For each VIP that only one node can serve: that node.
+    /// The VIPs that no other node than their present holder could serve: each VIP's name, and that
+    /// node.
     only_nodes: BTreeMap<String, MemberId>,
 }
 
 impl RunningVoters {
-    /// The voters of the running node. `None` unless it has `quorum = "majority"`.
-    pub(crate) fn of(config: &Config, core: &Core, now: Time) -> Option<Self> {
-        let lists = core.quorum()?.known_lists(core.members(), now);
-        let spares = core.order(now);
+    /// Collects the voting nodes of the running configuration and their present state. `None`
+    /// unless the node has `quorum = "majority"`.
+    pub(crate) fn from_running_node(config: &Config, core: &Core, now: Time) -> Option<Self> {
+        let lists = core.quorum()?.known_voter_lists(core.members(), now);
+        let spares = core.node_order(now);
         let only_nodes = core.vips().iter().filter_map(|vip| {
             let holder = core.holder(vip.id(), now)?;
-            let shortage = spares.would_serve(vip.id(), &[holder]).err()?;
+            let shortage = spares.check_served_without(vip.id(), &[holder]).err()?;
             // During a reload, the other nodes may have the new file already.
             let is_needed = !matches!(shortage, Shortage::NoMajority | Shortage::OtherFile);
             is_needed.then(|| (vip.name().to_owned(), holder))
@@ -39,9 +43,11 @@ impl RunningVoters {
         })
     }
 
-    /// Checks that the node may continue with the voters of `config`.
+    /// Checks that the running node can safely switch to the voting nodes in `config`. Fails if the
+    /// change removes the only node that can serve a VIP, changes more than one voter, or would
+    /// endanger the majority.
     pub(super) fn check_change(&self, config: &Config) -> Result<(), Failure> {
-        let Some(new) = voters(config) else {
+        let Some(new) = configured_voters(config) else {
             return Ok(());
         };
         let all: BTreeSet<_> = self
@@ -77,7 +83,7 @@ impl RunningVoters {
             }
         }
         self.lists.check_change(&new).map_err(|error| match error {
-ChangeError::TooLarge => self.too_large(config),
+ChangeError::TooLarge => self.too_many_changes_error(config),
 ChangeError::Unfinished { lagging } => Failure::new(
 format!("`cluster.nodes` can change only while a majority of its nodes runs with the present list; silent or with another list: {}", names(&lagging)),
 "start these nodes, or finish the last change there; a dead node can be replaced under its name. If they are off for good, only a restart of the other nodes applies a shorter list",
@@ -93,9 +99,9 @@ format!("no majority of the new `cluster.nodes` would vote; silent or starting: 
 })
     }
 
-    /// The error for a change of the voters by more than one node, with the single steps as a hint.
-    /// In this order the cluster tolerates the most failures in between.
-    fn too_large(&self, config: &Config) -> Failure {
+    /// The error for a reload that changes more than one voting node at once. Its hint lists the
+    /// single steps, in the order in which the cluster tolerates the most failures in between.
+    fn too_many_changes_error(&self, config: &Config) -> Failure {
         let new: BTreeSet<String> = config.cluster.nodes.keys().cloned().collect();
         let removals = |is_running: bool| {
             let removed = self.names.difference(&new);
@@ -141,7 +147,8 @@ mod tests {
     fn change_to(quorum: &str, nodes: &[u8]) -> Result<(), Failure> {
         let (before, _, core) = example::started(&file("majority", &[1, 2, 3]));
         let (after, ..) = example::started(&file(quorum, nodes));
-        let running = RunningVoters::of(&before, &core, Time::ZERO).expect("it has a majority");
+        let running = RunningVoters::from_running_node(&before, &core, Time::ZERO)
+            .expect("it has a majority");
         running.check_change(&after)
     }
 

@@ -1,4 +1,5 @@
-//! The state of a running node with which the trial compares a new file.
+//! The state of a running node, against which a new configuration file is compared before it is
+//! applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -17,28 +18,31 @@ use chinthe_core::{
 };
 use chinthe_wire::member_id;
 
-/// What a running node has and serves at one moment.
+/// A running node's state at one moment: its ports, services, backends, checks and VIPs. The trial
+/// of a new configuration file compares against it, to predict what would stop working.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Baseline {
-    /// The node's name.
+    /// The name of the running node that this baseline describes.
     pub node: String,
-    /// The node's address.
+    /// The IP address at which the node exchanges messages with the other nodes.
     pub address: IpAddr,
     /// The digest of the running configuration, as in the status.
     pub digest: String,
-    /// The other nodes that a change of the cluster has to reach, by name.
+    /// The other nodes that belong to the cluster and have to get a cluster-wide change of the
+    /// configuration, by name.
     pub expected: BTreeMap<String, ExpectedNode>,
     pub(crate) running: Running,
     /// The configured ports that the node could not open after a crash.
     pub(super) missing_ports: Ports,
-    /// The addresses of services that had a client in the last five minutes.
+    /// The addresses and ports at which the node's services had a client in the last five minutes.
     #[serde(default)]
     pub(super) used_ports: Ports,
     pub(super) services: Vec<RunningService>,
     pub(super) backends: Vec<(BackendId, RunningBackend)>,
     /// The backends that an operator has taken out of service, with their configured addresses.
     pub(super) drained: Vec<(BackendId, String)>,
-    /// The verdict of each `[[check]]`, and the number in its file.
+    /// The current result of each `[[check]]`. A check that reads a file also has the number in
+    /// that file, if there is one.
     pub(super) checks: Vec<(CheckId, Verdict, Option<i16>)>,
     pub(super) vips: Vec<RunningVip>,
     pub(super) member_macs: BTreeSet<Mac>,
@@ -59,9 +63,9 @@ pub(super) struct RunningService {
 pub(super) struct RunningBackend {
     pub(super) is_down: bool,
     pub(super) is_usable: bool,
-    /// No operator has drained the backend or put it into maintenance.
+    /// Whether the backend is in service: no operator has drained it or put it into maintenance.
     pub(super) is_ready: bool,
-    /// The weight of an operator's override.
+    /// The weight that an operator has set for the backend, if it differs from the configured one.
     pub(super) weight: Option<u16>,
 }
 
@@ -71,7 +75,8 @@ pub(super) struct RunningVip {
     pub(super) addresses: Vec<IpAddr>,
     pub(super) is_held_here: bool,
     pub(super) is_eligible: bool,
-    /// The node can't hold the VIP for another reason than `track`, such as a drain.
+    /// Whether the node can't hold the VIP for a reason that is not a tracked service or check,
+    /// such as a drain. False on the VIP's holder.
     pub(super) is_excluded: bool,
 }
 
@@ -93,7 +98,7 @@ impl Baseline {
                 let state = RunningBackend {
                     is_down: backend.verdict() == Verdict::Down,
                     is_usable: backend.is_usable(),
-                    is_ready: backend.admin() == AdminState::Ready,
+                    is_ready: backend.admin_state() == AdminState::Ready,
                     weight: Some(backend.weight())
                         .filter(|weight| *weight != backend.settings().weight),
                 };
@@ -116,7 +121,7 @@ impl Baseline {
                 .service(service.id)
                 .is_some_and(|service| service.is_healthy() == Some(true)),
             clients: history
-                .clients(service.id)
+                .recent_clients(service.id)
                 .filter(|client| service.admits_directly(*client))
                 .collect(),
         });
@@ -124,10 +129,10 @@ impl Baseline {
             let result = core.check_result(check.id);
             (check.id, result.verdict, result.number)
         });
-        let is_drained = core.overrides().node(name, now) != AdminState::Ready;
+        let is_drained = core.overrides().node_state(name, now) != AdminState::Ready;
         let vips = config.vips.iter().map(|vip| {
             let fails = |track: &config::Track| {
-                core.contribution(vip.id, track.what) == Some(Contribution::Ineligible)
+                core.tracked_contribution(vip.id, track.what) == Some(Contribution::Ineligible)
             };
             let is_held_here = core.holder(vip.id, now) == Some(member_id(name));
             let is_eligible = core.ineligibility(vip.id).is_none();
@@ -151,7 +156,7 @@ impl Baseline {
             expected: roster::expected_nodes(core.roster()),
             running,
             missing_ports,
-            used_ports: history.used(),
+            used_ports: history.recently_used_ports(),
             services: services.collect(),
             backends,
             drained,
@@ -162,7 +167,7 @@ impl Baseline {
     }
 
     /// Whether the node runs with `config`, apart from the options that may differ between nodes.
-    pub fn runs(&self, config: &config::Config) -> bool {
+    pub fn is_running_config(&self, config: &config::Config) -> bool {
         config::hex(&config::digest(config)).starts_with(&self.digest)
     }
 
@@ -171,8 +176,12 @@ impl Baseline {
         self.running.admin_ports.contains(&address)
     }
 
-    /// The running VIPs whose clients `vip` gets. The addresses count, because a VIP can be renamed.
-    pub(super) fn predecessors(&self, vip: &config::Vip) -> impl Iterator<Item = &RunningVip> {
+    /// The running VIPs that `vip` of the new configuration continues: those with the same id or
+    /// with a common address. Addresses count because the new file may rename a VIP.
+    pub(super) fn running_vips_replaced_by(
+        &self,
+        vip: &config::Vip,
+    ) -> impl Iterator<Item = &RunningVip> {
         self.vips
             .iter()
             .filter(|old| old.id == vip.id || vip.ips().any(|ip| old.addresses.contains(&ip)))

@@ -1,4 +1,6 @@
-//! When clients have last used each address and port of this node's services, and which clients.
+//! A record of recent clients: when each address and port of this node's services was last used,
+//! and from which client addresses. It shows whether a new configuration file would cut clients
+//! off.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,25 +12,28 @@ use crate::setup::ports::Ports;
 use chinthe_config::Transport;
 use chinthe_core::{ServiceId, Time};
 
-/// An address counts as used for this long after its last client.
+/// An address and port of a service counts as in use for this long after its last client.
 pub(super) const IN_USE_FOR: Duration = Duration::from_secs(300);
-/// A listener for all addresses can get clients at any number of them.
+/// The maximum number of local addresses with ports whose last use is stored, for each protocol. A
+/// limit is needed because a wildcard listener can get clients at any number of addresses.
 const MAX_ENTRIES: usize = 65_536;
-/// How many of its latest clients are stored for a service.
+/// The maximum number of client addresses that are stored for each service. The oldest is dropped
+/// first.
 const MAX_CLIENTS: usize = 64;
 
-/// The time of the last client, by protocol and address. It outlasts an upgrade.
+/// When a client last used each address and port of this node's services, and some recent client
+/// addresses of each service. A new daemon inherits it in an upgrade.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ClientHistory {
     tcp: BTreeMap<SocketAddr, Time>,
     udp: BTreeMap<SocketAddr, Time>,
-    /// A sample of each service's clients, with the time of their last arrival.
+    /// The addresses of each service's latest clients, each with the time of its last arrival.
     #[serde(default)]
     clients: BTreeMap<ServiceId, BTreeMap<IpAddr, Time>>,
 }
 
 impl ClientHistory {
-    pub(crate) fn record(&mut self, transport: Transport, address: SocketAddr, now: Time) {
+    pub(crate) fn record_port_use(&mut self, transport: Transport, address: SocketAddr, now: Time) {
         let times = match transport {
             Transport::Tcp => &mut self.tcp,
             Transport::Udp => &mut self.udp,
@@ -60,12 +65,12 @@ impl ClientHistory {
     }
 
     /// The addresses of some of the latest clients of a service.
-    pub(crate) fn clients(&self, service: ServiceId) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn recent_clients(&self, service: ServiceId) -> impl Iterator<Item = IpAddr> {
         let times = self.clients.get(&service).into_iter();
         times.flat_map(|times| times.keys().copied())
     }
 
-    pub(crate) fn used(&self) -> Ports {
+    pub(crate) fn recently_used_ports(&self) -> Ports {
         let tcp = self.tcp.keys().map(|address| (Transport::Tcp, *address));
         let udp = self.udp.keys().map(|address| (Transport::Udp, *address));
         tcp.chain(udp).collect()
@@ -81,12 +86,15 @@ mod tests {
         let address = "192.0.2.69:53".parse().unwrap();
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
         let mut history = ClientHistory::default();
-        history.record(Transport::Tcp, address, at(0));
-        history.record(Transport::Udp, address, at(0));
-        history.record(Transport::Udp, address, at(100));
+        history.record_port_use(Transport::Tcp, address, at(0));
+        history.record_port_use(Transport::Udp, address, at(0));
+        history.record_port_use(Transport::Udp, address, at(100));
         history.remove_expired(at(399));
-        assert_eq!(history.used(), [(Transport::Udp, address)].into());
+        assert_eq!(
+            history.recently_used_ports(),
+            [(Transport::Udp, address)].into()
+        );
         history.remove_expired(at(400));
-        assert!(history.used().is_empty());
+        assert!(history.recently_used_ports().is_empty());
     }
 }

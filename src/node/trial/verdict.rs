@@ -1,4 +1,5 @@
-//! The errors and warnings of a change, from the forecasts of all nodes that take part in it.
+//! Decides whether a new configuration file is accepted, and with which warnings, from the
+//! forecasts of all nodes that would apply it.
 
 use std::collections::BTreeSet;
 
@@ -7,27 +8,32 @@ use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::Outlook;
 use chinthe_report::status::list;
 
-/// Which findings are only warnings.
+/// Which predicted effects of a new configuration file are accepted with a warning. All others make
+/// the change fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tolerance {
-    /// Those that leave all clients served.
+    /// Accepts a file only if all clients would still be served.
     Usual,
-    /// Also the removal of an address or port in use. SIGHUP and `upgrade` have no `--force`.
+    /// Also accepts a file that cuts clients off, such as by removing an address or port in use,
+    /// but not one that causes an outage. This is for SIGHUP and `upgrade`, which have no
+    /// `--force`.
     Removals,
-    /// All findings.
+    /// Accepts the file whatever the forecast is (`--force`). All findings are warnings.
     Forced,
 }
 
 impl Tolerance {
-    /// The tolerance of a command that has the option `--force`.
-    pub fn of_command(force: bool) -> Self {
+    /// The tolerance for a command with the option `--force`: `Forced` if the option is given,
+    /// otherwise `Usual`.
+    pub fn from_force_flag(force: bool) -> Self {
         if force { Self::Forced } else { Self::Usual }
     }
 }
 
-/// Returns the warnings about a file, or the errors if it would cause an outage or cut clients off.
-/// `forecasts` has the name of each node; all have tried the same configuration.
-pub fn judge(
+/// Decides whether to accept a new configuration file. Returns its warnings, or the errors if it
+/// would cause an outage or cut clients off and `tolerance` doesn't allow that. `forecasts` has
+/// each node's name and its forecast for that same file.
+pub fn judge_forecasts(
     forecasts: &[(&str, &Forecast)],
     tolerance: Tolerance,
 ) -> Result<Vec<Failure>, ErrorReport> {
@@ -38,25 +44,25 @@ pub fn judge(
     let is_outage = |subject: &usize| {
         let outlooks: Vec<_> = forecasts
             .iter()
-            .filter_map(|(_, forecast)| forecast.outlook(*subject))
+            .filter_map(|(_, forecast)| forecast.outlook_at(*subject))
             .collect();
         Outlook::is_outage(&outlooks)
     };
     let outages: BTreeSet<usize> = (0..subjects.unwrap_or(0)).filter(is_outage).collect();
-    let cutoffs = merge(forecasts, |forecast| forecast.cutoff.iter().collect());
+    let cutoffs = merge_findings(forecasts, |forecast| forecast.cutoff.iter().collect());
     let is_accepted = match tolerance {
         Tolerance::Usual => outages.is_empty() && cutoffs.is_empty(),
         Tolerance::Removals => outages.is_empty(),
         Tolerance::Forced => true,
     };
     if is_accepted {
-        let others = merge(forecasts, |forecast| {
+        let others = merge_findings(forecasts, |forecast| {
             let findings = forecast.findings.iter();
             findings.map(|finding| &finding.failure).collect()
         });
         return Ok([cutoffs, others].concat());
     }
-    let mut errors = merge(forecasts, |forecast| {
+    let mut errors = merge_findings(forecasts, |forecast| {
         let of_outages = forecast.findings.iter().filter(|finding| {
             finding
                 .subject
@@ -76,8 +82,9 @@ pub fn judge(
         .with_hint("the file is refused because clients would fail; `--force` applies it anyway"))
 }
 
-/// The selected findings. One that several nodes have appears once, with their names.
-fn merge(
+/// Collects the findings that `select` returns for each node's forecast, and prefixes each message
+/// with the names of the nodes that have it. Equal findings of several nodes appear once.
+fn merge_findings(
     forecasts: &[(&str, &Forecast)],
     select: impl Fn(&Forecast) -> Vec<&Failure>,
 ) -> Vec<Failure> {

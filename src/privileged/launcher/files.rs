@@ -20,11 +20,12 @@ use sha2::{Digest, Sha256};
 use crate::clock;
 use chinthe_config::{self as config, Config, ErrorReport, LARGEST_FILE, Lint};
 
-/// The launcher stores at most this many versions of the configuration files that no daemon has
-/// applied yet.
+/// The most versions of the configuration files that the launcher stores while no daemon has
+/// applied them.
 const MAX_CANDIDATES: usize = 8;
 
-/// Identifies the content of [`Files`].
+/// A SHA-256 digest that identifies one version of the configuration file and of the files that it
+/// names ([`Files`]).
 pub type FilesDigest = [u8; 32];
 
 /// A copy of the configuration file and of the secrets, token and certificates that it names, taken
@@ -33,8 +34,9 @@ pub type FilesDigest = [u8; 32];
 pub struct Files {
     config: FileCopy,
     named: Vec<FileCopy>,
-    /// The defaults of `vip.interface` when the files were read. They are stored because launcher
-    /// and daemon have to agree on them, even after a link has lost its address.
+    /// The interfaces that were detected for VIPs without `vip.interface` when the files were read.
+    /// They are stored because launcher and daemon have to agree on them, even after a link has
+    /// lost its address.
     #[serde(default)]
     interfaces: BTreeMap<String, String>,
 }
@@ -57,27 +59,29 @@ impl Files {
         Self::read_and_parse(path).0
     }
 
-    /// Also returns the configuration, unless it has mistakes.
+    /// Reads the configuration file `path` and the files that it names. Returns the copies, and the
+    /// parsed configuration unless it is invalid.
     fn read_and_parse(path: &Path) -> (Self, Option<Config>) {
         let mut files = Self {
             config: FileCopy::read(path),
             named: Vec::new(),
             interfaces: BTreeMap::new(),
         };
-        let Ok((mut config, _)) = files.load() else {
+        let Ok((mut config, _)) = files.parse_config() else {
             return (files, None);
         };
         files.interfaces = config::interfaces::find_defaults(&config);
         config::interfaces::set_defaults(&mut config, &files.interfaces);
-        files.named = named_files(&mut config)
+        files.named = files_referenced_by_config(&mut config)
             .iter()
             .map(|path| FileCopy::read(path))
             .collect();
         (files, Some(config))
     }
 
-    /// Parses the configuration file.
-    pub fn load(&self) -> Result<(Config, Vec<Lint>), ErrorReport> {
+    /// Parses the stored copy of the configuration file. Returns the configuration with its
+    /// warnings, or its errors.
+    pub fn parse_config(&self) -> Result<(Config, Vec<Lint>), ErrorReport> {
         let (mut config, lints) =
             config::load_opened(Path::new(&self.config.path), self.config.open())?;
         config::interfaces::set_defaults(&mut config, &self.interfaces);
@@ -87,7 +91,7 @@ impl Files {
 
     /// Opens the copy of a file that the configuration names. It has the permission bits of the
     /// original.
-    pub fn open(&self, path: &Path) -> io::Result<File> {
+    pub fn open_copy_of(&self, path: &Path) -> io::Result<File> {
         self.named
             .iter()
             .find(|copy| copy.path == path)
@@ -95,7 +99,8 @@ impl Files {
             .open()
     }
 
-    /// A digest of the contents of all files.
+    /// A SHA-256 digest of the configuration file and of all files that it names, with their
+    /// permission bits and the detected interfaces.
     pub fn digest(&self) -> FilesDigest {
         let mut digest = Sha256::new();
         for copy in std::iter::once(&self.config).chain(&self.named) {
@@ -154,7 +159,7 @@ impl FileCopy {
     }
 }
 
-fn named_files(config: &mut Config) -> Vec<PathBuf> {
+fn files_referenced_by_config(config: &mut Config) -> Vec<PathBuf> {
     let of_checks: BTreeSet<PathBuf> = config
         .client_certificates()
         .flat_map(|client| client.files.clone())
@@ -175,14 +180,14 @@ fn named_files(config: &mut Config) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The versions of the configuration files that the launcher has read. They outlast its upgrade as
-/// JSON, so a new field needs a default.
+/// The versions of the configuration files that the launcher has read. The store is passed as JSON
+/// to the new binary when the launcher is upgraded, so a new field needs a default.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct FileStore {
     /// The files with which the daemon runs. After a crash the next daemon starts with them.
     working: Option<Stored>,
-    /// The versions of the files that were read after the working one, oldest first. A daemon may
-    /// be about to apply one.
+    /// The versions of the configuration files that were read after the one with which the daemon
+    /// runs, oldest first. A daemon may be about to apply one.
     candidates: Vec<Stored>,
 }
 
@@ -195,8 +200,9 @@ struct Stored {
 }
 
 impl FileStore {
-    /// Reads the files, and stores them as a candidate.
-    pub(super) fn read(&mut self, path: &Path) -> &Files {
+    /// Reads the configuration file and the files that it names, and stores the copies as a version
+    /// that a daemon may apply.
+    pub(super) fn read_new_candidate(&mut self, path: &Path) -> &Files {
         let (files, config) = Files::read_and_parse(path);
         self.candidates.retain(|stored| stored.files != files);
         if self.candidates.len() >= MAX_CANDIDATES {
@@ -209,13 +215,14 @@ impl FileStore {
         &self.candidates[self.candidates.len() - 1].files
     }
 
-    pub(super) fn working(&self) -> Option<&Files> {
+    pub(super) fn last_applied_files(&self) -> Option<&Files> {
         self.working.as_ref().map(|stored| &stored.files)
     }
 
-    /// Makes the files with this digest the working ones. False if the launcher has not read such
-    /// files.
-    pub(super) fn keep(&mut self, digest: FilesDigest, path: &Path) -> bool {
+    /// Records that the daemon runs with the version of the configuration files that has this
+    /// digest, so that the next daemon starts with it after a crash. Returns false if the launcher
+    /// has not read such files.
+    pub(super) fn mark_as_applied(&mut self, digest: FilesDigest, path: &Path) -> bool {
         let find = |store: &Self| {
             let is_selected =
                 |stored: &Stored| stored.files.digest() == digest && stored.config().is_some();
@@ -224,18 +231,19 @@ impl FileStore {
         // If no candidate matches, read the files again. Before its upgrade the launcher may not
         // have understood the configuration, and so has not read the files that it names.
         let found = find(self).or_else(|| {
-            self.read(path);
+            self.read_new_candidate(path);
             find(self)
         });
         if let Some(at) = found {
             self.working = self.candidates.drain(..=at).next_back();
         }
-        self.working().is_some_and(|files| files.digest() == digest)
+        self.last_applied_files()
+            .is_some_and(|files| files.digest() == digest)
     }
 
-    /// The configurations that a daemon may use: the candidates, the latest first, and the working
-    /// one.
-    pub(super) fn configs(&self) -> impl Iterator<Item = &Config> {
+    /// The valid configurations that a daemon may use: those that were read but not applied yet,
+    /// the latest first, and then the one with which the daemon runs.
+    pub(super) fn usable_configs(&self) -> impl Iterator<Item = &Config> {
         self.candidates
             .iter()
             .rev()
@@ -247,7 +255,7 @@ impl FileStore {
 impl Stored {
     fn config(&self) -> Option<&Config> {
         self.config
-            .get_or_init(|| self.files.load().ok().map(|(config, _)| config))
+            .get_or_init(|| self.files.parse_config().ok().map(|(config, _)| config))
             .as_ref()
     }
 }
@@ -257,7 +265,7 @@ pub fn to_memory_file(value: &impl Serialize) -> io::Result<File> {
     memory_file(&serde_json::to_vec(value)?)
 }
 
-/// Reads the result of [`to_memory_file`].
+/// Deserializes the value that [`to_memory_file`] has written into a file in memory.
 pub fn from_memory_file<T: DeserializeOwned>(file: File) -> io::Result<T> {
     Ok(serde_json::from_str(&io::read_to_string(file)?)?)
 }
@@ -284,25 +292,25 @@ mod tests {
         };
         let names = |store: &FileStore| {
             store
-                .configs()
+                .usable_configs()
                 .map(|config| config.cluster.name.clone())
                 .collect::<Vec<_>>()
         };
         let mut store = FileStore::default();
         let first = write("first");
-        store.read(&path);
+        store.read_new_candidate(&path);
         let unread = write("unread");
         let invalid = write("'");
-        assert!(store.keep(first, &path));
-        assert!(!store.keep(unread, &path) && !store.keep(invalid, &path));
+        assert!(store.mark_as_applied(first, &path));
+        assert!(!store.mark_as_applied(unread, &path) && !store.mark_as_applied(invalid, &path));
 
         let second = write("second");
-        store.read(&path);
+        store.read_new_candidate(&path);
         fs::remove_file(&path).unwrap();
         // Pass the store through JSON, as an upgrade of the launcher does.
         let mut store: FileStore = from_memory_file(to_memory_file(&store).unwrap()).unwrap();
         assert_eq!(names(&store), ["second", "first"]);
-        assert!(store.keep(second, &path) && !store.keep(first, &path));
+        assert!(store.mark_as_applied(second, &path) && !store.mark_as_applied(first, &path));
         assert_eq!(names(&store), ["second"]);
     }
 }

@@ -12,11 +12,12 @@
 //! configuration. After a crash the next daemon gets the [`files`] with which the last one ran.
 //! When the launcher dies, the kernel kills the daemon, and the guard removes the VIPs.
 //!
-//! The launcher treats the daemon as hostile. It does only what the configuration names, and passes
-//! that limit on to guard and forwarder as their scope (`scope.rs`).
+//! The launcher treats the daemon as hostile. It does only what the configuration names, and sends
+//! guard and forwarder the list of these addresses, interfaces and ports as their *scope*
+//! (`scope.rs`).
 //!
-//! For an upgrade it starts a new daemon beside the old one, and then executes the new binary
-//! itself, with the same process id.
+//! For an upgrade the launcher starts a new daemon beside the old one, and then executes the new
+//! binary itself, with the same process id.
 
 pub mod channel;
 mod children;
@@ -57,7 +58,8 @@ pub use self::signals::Signals;
 /// waits for a disk or the machine is overloaded.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A process that the launcher starts for the daemon.
+/// The role of a child process that the launcher (the privileged parent process) runs besides the
+/// current daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     /// The guard, which puts VIPs on the network.
@@ -72,7 +74,7 @@ pub enum Role {
 
 impl Role {
     /// The subcommand of `chinthe` that starts a process in this role.
-    const fn command(self) -> &'static str {
+    const fn subcommand_name(self) -> &'static str {
         match self {
             Self::Guard => "guard",
             Self::Forwarder => "forwarder",
@@ -81,8 +83,9 @@ impl Role {
     }
 }
 
-/// A request from the daemon to the launcher. During an upgrade the launcher is an older version
-/// and variants are encoded by position, so new requests and roles go at the end.
+/// A request from the unprivileged daemon to the launcher, its privileged parent process. During an
+/// upgrade the launcher is an older version and variants are encoded by position, so new requests
+/// and roles go at the end.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Start a guard or a forwarder, which takes its orders from the attached socket.
@@ -102,20 +105,22 @@ pub enum Request {
     TakeOver,
     /// Execute the daemon's binary, so that the launcher has the same version.
     Upgrade,
-    /// Open a socket for the `vrrp` of the VIP with this name.
+    /// Open a raw socket for VRRP packets, for the VIP with this name. The VIP has to have the
+    /// option `vrrp`.
     OpenVrrp(String),
     /// Read the configuration and the files that it names, and reply with the [`Files`].
     ReadFiles,
-    /// The daemon runs with the files that have this digest. Keep them for a restart after a crash.
+    /// The daemon runs with the configuration files that have this digest. Keep them for a restart
+    /// after a crash.
     KeepFiles(FilesDigest),
-    /// Reply with the files with which the last daemon ran, if there was one.
+    /// Reply with the configuration files with which the last daemon ran, if there was one.
     WorkingFiles,
 }
 
 /// Sets `IP_TRANSPARENT`, which needs `CAP_NET_ADMIN` and also works on IPv6 sockets. Accepted
 /// connections inherit it. After a planned move of a VIP, the guard's rules recognize the proxy's
 /// sockets by it.
-fn make_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
+fn set_ip_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
     socket2::SockRef::from(&socket).set_ip_transparent_v4(true)
 }
 
@@ -124,8 +129,9 @@ fn make_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Reply(pub Result<(), i32>);
 
-/// The daemon's connection to its launcher. Methods that return an answer of the launcher wait for
-/// it, so the control loop must not call them. The others never block.
+/// The daemon's connection to the launcher, its privileged parent process. Methods that return an
+/// answer of the launcher wait for it, so the control loop must not call them. The others never
+/// block.
 pub struct Launcher {
     socket: OwnedFd,
     /// The channel for the launcher's replies. It is locked from a request until its reply.
@@ -143,8 +149,9 @@ struct Replies {
 }
 
 impl Launcher {
-    /// Connects the daemon, whose standard input is the connection. From now on the daemon dies
-    /// with its launcher. A daemon that replaces another one also gets its connection to that one.
+    /// Opens the daemon's connection to the launcher, which is the daemon's standard input. From
+    /// now on the kernel kills the daemon when the launcher dies. In an upgrade, the second result
+    /// is the socket that leads to the old daemon.
     pub fn connect() -> io::Result<(Self, Option<OwnedFd>)> {
         die_with_launcher()?;
         // Forbid ptrace. During the start some threads lose their capabilities while others still
@@ -175,9 +182,13 @@ impl Launcher {
         })
     }
 
-    /// Starts a guard or a forwarder that takes its orders from `socket`. If that fails, the socket
-    /// is closed.
-    pub(crate) fn start(&self, role: Role, socket: BorrowedFd<'_>) -> io::Result<()> {
+    /// Makes the launcher start a guard or a forwarder process that takes its orders from `socket`.
+    /// If the start fails, the launcher closes the socket.
+    pub(crate) fn start_helper_process(
+        &self,
+        role: Role,
+        socket: BorrowedFd<'_>,
+    ) -> io::Result<()> {
         self.send(&Request::Start(role), Some(socket))
     }
 
@@ -189,23 +200,24 @@ impl Launcher {
 
     /// Tells the launcher that this new daemon is now the running one, which gets the signals and
     /// is restarted if it dies.
-    pub fn take_over(&self) -> io::Result<()> {
+    pub fn register_as_running_daemon(&self) -> io::Result<()> {
         self.send(&Request::TakeOver, None)
     }
 
     /// Makes the launcher execute the same binary as this daemon. Other requests wait for some
     /// milliseconds meanwhile.
-    pub fn upgrade(&self) -> io::Result<()> {
+    pub fn request_launcher_upgrade(&self) -> io::Result<()> {
         self.send(&Request::Upgrade, None)
     }
 
     /// Whether the installed binary is another file than the running one.
-    pub fn has_new_program(&self) -> bool {
-        self.request(&Request::CheckProgram, None).is_err()
+    pub fn has_new_binary_installed(&self) -> bool {
+        self.request_and_wait_for_reply(&Request::CheckProgram, None)
+            .is_err()
     }
 
-    /// Kills the processes with this role that still run.
-    pub fn kill(&self, role: Role) -> io::Result<()> {
+    /// Makes the launcher kill its child processes with this role that still run.
+    pub fn kill_processes_with_role(&self, role: Role) -> io::Result<()> {
         self.send(&Request::Kill(role), None)
     }
 
@@ -213,11 +225,11 @@ impl Launcher {
     /// permission, the launcher does both.
     pub fn bind(&self, socket: BorrowedFd<'_>, address: SocketAddr) -> io::Result<()> {
         let bind = || Ok(rustix::net::bind(socket, &address)?);
-        match make_transparent(socket).and_then(|()| bind()) {
+        match set_ip_transparent(socket).and_then(|()| bind()) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             bound => return bound,
         }
-        match self.request(&Request::Bind(address), Some(socket)) {
+        match self.request_and_wait_for_reply(&Request::Bind(address), Some(socket)) {
             // The launcher refuses an address that is not in the files that it has read. Try a
             // plain bind then, without `IP_TRANSPARENT`.
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => bind(),
@@ -225,37 +237,41 @@ impl Launcher {
         }
     }
 
-    /// Opens a socket for the `vrrp` of a VIP.
-    pub fn open_vrrp(&self, vip: &str) -> io::Result<OwnedFd> {
-        let socket = self.request(&Request::OpenVrrp(vip.to_owned()), None)?;
+    /// Makes the launcher open a raw socket for VRRP packets, for the VIP with this name. Fails
+    /// unless that VIP has the option `vrrp`.
+    pub fn open_vrrp_socket(&self, vip: &str) -> io::Result<OwnedFd> {
+        let socket = self.request_and_wait_for_reply(&Request::OpenVrrp(vip.to_owned()), None)?;
         socket.ok_or_else(|| io::Error::other("the launcher sent no socket"))
     }
 
-    /// Lets the launcher read the configuration and the files that it names.
-    pub fn read_files(&self) -> io::Result<Files> {
+    /// Makes the launcher read the configuration file and the files that it names, and returns the
+    /// copies.
+    pub fn read_config_files(&self) -> io::Result<Files> {
         from_memory_file(
-            self.request(&Request::ReadFiles, None)?
+            self.request_and_wait_for_reply(&Request::ReadFiles, None)?
                 .ok_or(io::ErrorKind::InvalidData)?
                 .into(),
         )
     }
 
-    /// The files with which the last daemon ran before it crashed. `None` at the first start.
-    pub fn working_files(&self) -> io::Result<Option<Files>> {
-        self.request(&Request::WorkingFiles, None)?
+    /// The configuration files with which the last daemon ran before it crashed. `None` at the
+    /// first start.
+    pub fn last_applied_config_files(&self) -> io::Result<Option<Files>> {
+        self.request_and_wait_for_reply(&Request::WorkingFiles, None)?
             .map(|file| from_memory_file(file.into()))
             .transpose()
     }
 
-    /// Lets the next daemon start with these files if this one crashes.
-    pub fn keep_files(&self, digest: FilesDigest) {
+    /// Makes the launcher keep the configuration files with this digest, so that the next daemon
+    /// starts with them if this one crashes.
+    pub fn keep_config_files_for_restart(&self, digest: FilesDigest) {
         if let Err(error) = self.send(&Request::KeepFiles(digest), None) {
             tracing::warn!(%error, "after a crash the node would start with an earlier configuration");
         }
     }
 
     /// Whether `SIGSTOP` or a debugger has stopped the launcher.
-    pub fn is_stopped(&self) -> bool {
+    pub fn is_suspended(&self) -> bool {
         let mut start = [0; 64];
         let length = self
             .stat
@@ -272,11 +288,11 @@ impl Launcher {
     }
 
     /// A handle without a launcher behind it, for tests. Every request fails.
-    pub fn missing() -> Self {
+    pub fn disconnected_for_tests() -> Self {
         Self::new(Channel::pair().expect("a socket pair").0, None).expect("a copy of the socket")
     }
 
-    fn request(
+    fn request_and_wait_for_reply(
         &self,
         request: &Request,
         attached: Option<BorrowedFd<'_>>,
@@ -312,20 +328,21 @@ pub fn drop_privileges(user: &User) -> io::Result<()> {
     die_with_launcher()
 }
 
-/// Runs the guard or the forwarder with these `capabilities`. The launcher sends its user, the
-/// daemon's socket and its scope on standard input. `run` gets that socket, the scope, the channel on
-/// which further scopes arrive, and the error if the process could not be confined.
+/// Runs this process as the guard or the forwarder, confined to these `capabilities`. On standard
+/// input the launcher sends the user to run as, the socket to the daemon, and the *scope*: the
+/// addresses, interfaces and ports that the daemon may order. `run` gets that socket, the scope,
+/// the channel on which further scopes arrive, and the error if the process could not be confined.
 ///
 /// The process ignores the signals that are sent to its whole group, because the daemon first has
 /// to hand its VIPs over, and then closes the channel. That includes `SIGABRT`, which systemd's
 /// watchdog sends to all processes: guard and forwarder have to survive it to clean up. A call of
 /// `abort` still ends the process.
-pub(crate) fn run_as(
+pub(crate) fn run_confined_helper_process(
     role: Role,
     capabilities: CapabilitySet,
     run: impl FnOnce(OwnedFd, Scope, Channel, Option<String>) -> io::Result<()>,
 ) -> ExitCode {
-    ignore(&[
+    ignore_signals(&[
         libc::SIGABRT,
         libc::SIGTERM,
         libc::SIGINT,
@@ -338,21 +355,25 @@ pub(crate) fn run_as(
         let Received::Messages(mut ids, Some(socket)) = launcher.receive()? else {
             return Err(io::Error::other("it has no connection to a daemon"));
         };
-        let confined = privileges::confine(ids.pop().flatten(), capabilities);
+        let confined = privileges::confine_helper_process(ids.pop().flatten(), capabilities);
         let unconfined = confined.err().map(|error| error.to_string());
         let mut scope = Scope::default();
-        scope.update(&mut launcher)?;
+        scope.receive_additions_from_launcher(&mut launcher)?;
         // Give `run` only a copy of the socket. The daemon takes its closing as the end of this
         // process, so it has to outlast everything that `run` has opened.
         run(socket.try_clone()?, scope, launcher, unconfined)
     };
-    let outcome = start()
-        .map_err(|error| log::error(format!("the {} process failed: {error}", role.command())));
+    let outcome = start().map_err(|error| {
+        log::error(format!(
+            "the {} process failed: {error}",
+            role.subcommand_name()
+        ))
+    });
     outcome.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 #[allow(unsafe_code)]
-fn ignore(signals: &[libc::c_int]) {
+fn ignore_signals(signals: &[libc::c_int]) {
     for &signal in signals {
         // SAFETY: no handler is installed.
         unsafe { libc::signal(signal, libc::SIG_IGN) };
@@ -382,9 +403,9 @@ mod tests {
         let (mut process, socket) = Channel::pair().unwrap();
         let launcher = Launcher::new(Channel::new(socket), None).unwrap();
         std::thread::scope(|scope| {
-            let waiting = scope.spawn(|| launcher.working_files());
+            let waiting = scope.spawn(|| launcher.last_applied_config_files());
             assert!(matches!(next_request(&mut process), Request::WorkingFiles));
-            launcher.kill(Role::Guard).unwrap();
+            launcher.kill_processes_with_role(Role::Guard).unwrap();
             assert!(matches!(
                 next_request(&mut process),
                 Request::Kill(Role::Guard)

@@ -35,7 +35,7 @@ use rustix::net::{
     recv, sendto, socket_with,
 };
 
-pub(crate) use self::attributes::{Attributes, attributes, message, number};
+pub(crate) use self::attributes::{Attributes, attributes, find_u32_attribute, message};
 pub(crate) use self::version::Version;
 pub(crate) use chinthe_wire::octets;
 pub(crate) use rtnetlink::packet_core::{
@@ -66,14 +66,15 @@ pub(crate) struct Reply {
 
 impl Reply {
     /// The messages that the request asked for, or the first error.
-    pub(crate) fn accepted(self) -> io::Result<Vec<Vec<u8>>> {
+    pub(crate) fn into_result(self) -> io::Result<Vec<Vec<u8>>> {
         match self.refused.first_key_value() {
             Some((_, code)) => Err(io::Error::from_raw_os_error(*code)),
             None => Ok(self.content),
         }
     }
 
-    /// Adds a packet from the kernel.
+    /// Adds the netlink messages in one packet from the kernel to this reply: errors, the
+    /// acknowledgement, and content.
     fn add(&mut self, packet: &[u8]) {
         for message in messages(packet) {
             let code = message
@@ -99,11 +100,16 @@ pub(crate) fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
 
 /// Sends a request, and reads the kernel's reply. The kernel has to acknowledge it, or refuse it.
 pub(crate) fn request(socket: &OwnedFd, request: &[u8]) -> io::Result<Reply> {
-    request_first(socket, request, usize::MAX)
+    request_first_messages(socket, request, usize::MAX)
 }
 
-/// Like [`request`], but stops after about `limit` messages. Then the socket is of no further use.
-pub(crate) fn request_first(socket: &OwnedFd, request: &[u8], limit: usize) -> io::Result<Reply> {
+/// Sends a netlink request like [`request`], but stops reading the reply after about `limit`
+/// messages. The socket is then of no further use, because the rest stays unread.
+pub(crate) fn request_first_messages(
+    socket: &OwnedFd,
+    request: &[u8],
+    limit: usize,
+) -> io::Result<Reply> {
     sendto(
         socket,
         request,
@@ -132,16 +138,17 @@ pub(crate) fn request_first(socket: &OwnedFd, request: &[u8], limit: usize) -> i
     }
 }
 
-/// The socket that owns the spare tables of the guard, or that of the forwarder. The daemon keeps
-/// it and passes it to the next daemon, so that the tables outlast those processes.
+/// The netlink socket that owns the spare nftables tables of the guard or of the forwarder: the
+/// copies of their rules that survive `nft flush ruleset`. The daemon keeps it and passes it to the
+/// next daemon, so that the tables outlast those processes.
 ///
 /// The socket gives the daemon no rights: the kernel checks the capabilities of the process that
 /// sends a request.
 pub struct SpareOwner(pub OwnedFd);
 
 impl SpareOwner {
-    /// Opens the netfilter socket that will own the spare tables. `None` if the kernel has no
-    /// firewall.
+    /// Opens the netfilter socket that will own the spare nftables tables, which survive
+    /// `nft flush ruleset`. `None` if the kernel has no firewall.
     pub fn open() -> Option<Self> {
         open_socket(Some(NETFILTER), 0).ok().map(Self)
     }
@@ -180,11 +187,11 @@ pub(crate) fn read_events(socket: &OwnedFd, mut handle: impl FnMut(&[u8])) -> io
 
 /// The netlink port id of a socket. The kernel's events carry the port id of the request that
 /// caused them.
-pub(crate) fn port(socket: &OwnedFd) -> io::Result<u32> {
+pub(crate) fn netlink_port_id(socket: &OwnedFd) -> io::Result<u32> {
     Ok(SocketAddrNetlink::try_from(getsockname(socket)?)?.pid())
 }
 
-/// Opens a socket that doesn't block. `groups` is a bit mask of the multicast groups that it
+/// Opens a non-blocking netlink socket. `groups` is a bit mask of the multicast groups that it
 /// receives.
 pub(crate) fn open_socket(protocol: Option<Protocol>, groups: u32) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -206,7 +213,7 @@ pub(crate) struct Message<'a> {
     sequence: u32,
     /// The netlink port id of the socket whose request has caused this message.
     pub(crate) port: u32,
-    /// What follows the netlink header.
+    /// The bytes of the message after its netlink header.
     pub(crate) body: &'a [u8],
 }
 
@@ -242,15 +249,17 @@ pub(crate) fn from_kernel(kind: u16, sequence: u32, port: u32, body: &[u8]) -> V
     bytes
 }
 
-/// Address and port as the key of a set: as in a packet, and each padded to four bytes.
-pub(crate) fn address_and_port(address: std::net::SocketAddr) -> Vec<u8> {
+/// Encodes an address and a port as the key of an nftables set: as in a packet, and each padded to
+/// four bytes.
+pub(crate) fn encode_address_and_port(address: std::net::SocketAddr) -> Vec<u8> {
     let mut bytes = octets(address.ip());
     bytes.extend(address.port().to_be_bytes());
     bytes.extend([0; 2]);
     bytes
 }
 
-/// The reverse of [`address_and_port`].
+/// Parses the key of an nftables set that [`encode_address_and_port`] has encoded into an address
+/// and a port.
 pub(crate) fn read_address_and_port(key: &[u8]) -> Option<std::net::SocketAddr> {
     let (address, [high, low, ..]) = key.split_last_chunk::<4>()?;
     Some((ip_address(address)?, u16::from_be_bytes([*high, *low])).into())
@@ -287,7 +296,7 @@ mod tests {
             BTreeMap::from([(2, libc::ENOENT), (3, libc::ENODEV)])
         );
         assert_eq!(
-            reply.accepted().expect_err("refused").raw_os_error(),
+            reply.into_result().expect_err("refused").raw_os_error(),
             Some(libc::ENOENT)
         );
     }
@@ -304,7 +313,7 @@ mod tests {
             .concat(),
         );
         assert!(reply.is_acknowledged);
-        assert_eq!(reply.accepted().expect("accepted").concat(), b"one two ");
+        assert_eq!(reply.into_result().expect("accepted").concat(), b"one two ");
     }
 
     proptest! {

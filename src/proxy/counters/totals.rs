@@ -25,7 +25,7 @@ pub struct Counters {
     /// The backends of the current plan.
     pub backends: BTreeMap<BackendId, BackendCounters>,
     /// The addresses of backends that have not replied to their last clients.
-    pub streaks: BTreeMap<EndpointId, UnansweredStreak>,
+    pub unanswered_streaks: BTreeMap<EndpointId, UnansweredStreak>,
     /// The addresses of backends that have reached their limit in the cluster: the agent's, or else the configured one.
     pub full_endpoints: BTreeSet<EndpointId>,
     /// Number of workers.

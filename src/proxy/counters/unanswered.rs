@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use chinthe_core::EndpointId;
 
-pub(crate) type Streaks = BTreeMap<EndpointId, Arc<SharedStreak>>;
+pub(crate) type UnansweredStreaks = BTreeMap<EndpointId, Arc<SharedUnansweredStreak>>;
 
 /// TCP connections in a row that have sent a server something, and have got no byte from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -18,14 +18,14 @@ pub struct UnansweredStreak {
     pub connections: u64,
 }
 
-/// A [`UnansweredStreak`] that all workers share. While the server replies, they only read it.
+/// An [`UnansweredStreak`] that all workers share. While the server replies, they only read it.
 #[derive(Debug, Default)]
-pub(crate) struct SharedStreak {
+pub(crate) struct SharedUnansweredStreak {
     number: AtomicU64,
     connections: AtomicU64,
 }
 
-impl SharedStreak {
+impl SharedUnansweredStreak {
     pub(crate) fn add_one(&self) {
         self.connections.fetch_add(1, Relaxed);
     }
@@ -37,7 +37,7 @@ impl SharedStreak {
         }
     }
 
-    /// `None` if the streak is empty.
+    /// The current streak of unanswered connections; `None` if it is empty.
     pub(crate) fn get(&self) -> Option<UnansweredStreak> {
         let connections = self.connections.load(Relaxed);
         let number = self.number.load(Relaxed);

@@ -607,5 +607,5 @@ fn a_client_that_gives_up_counts_as_unanswered_at_once_unless_a_reply_follows() 
         number: 1,
         connections: 1,
     };
-    wait_until(|| service.counters().streaks.values().eq([&second]));
+    wait_until(|| service.counters().unanswered_streaks.values().eq([&second]));
 }

@@ -32,7 +32,7 @@ pub use self::voters::{ChangeError, KnownLists};
 use self::voters::OwnLists;
 use self::votes::{Vote, Votes};
 use crate::members::Members;
-use crate::model::timing::{Timing, grant_for_holder};
+use crate::model::timing::{Timing, vote_validity_for_holder};
 use crate::model::{
     Grant, Incarnation, MemberId, RequestedAddress, Time, VipId, VoteRequest, Voters,
 };
@@ -46,9 +46,9 @@ const LONGEST_RETRY: Duration = Duration::from_millis(20);
 /// A configuration has at most 1,000.
 const MAX_ADDRESSES: usize = 8192;
 
-/// The term in vote requests for addresses that a reload has added, and that are not part of a hold
-/// yet. When a holder releases a VIP, the voters withdraw their votes up to the term of that hold.
-/// This term is higher than any hold, so these votes stay.
+/// The term (number of a hold) in vote requests for addresses that a reload has added, and that are
+/// not part of a hold yet. When a holder releases a VIP, the voters withdraw their votes up to the
+/// term of that hold. This term is higher than that of any hold, so these votes stay.
 pub(crate) const NO_TERM: u32 = u32::MAX;
 
 /// One node's state in the majority vote: what it has promised to other nodes, and what they have
@@ -58,7 +58,7 @@ pub struct Quorum {
     me: MemberId,
     lists: OwnLists,
     grant_time: Duration,
-    /// The usual time between two requests.
+    /// The time between two vote requests while a majority answers them.
     request_interval: Duration,
     /// This node grants no vote before this time, because promises that it made before a restart
     /// may still be valid (R14 of `PROTOCOL.md`).
@@ -67,19 +67,19 @@ pub struct Quorum {
     /// The addresses that a reload has taken from their VIPs, and that the kernel may still have.
     /// This node keeps requesting their votes until they are gone (R23 of `PROTOCOL.md`).
     retired: BTreeSet<IpAddr>,
-    /// When the last request was sent. `None` if a new one is due at once.
+    /// When the last vote request was sent. `None` if a new one is due at once.
     requested_at: Option<Time>,
-    /// The timestamp in the last request, which identifies it; see
-    /// [`next_stamp`](Self::next_stamp).
+    /// The timestamp in the last vote request, by which the voters' replies refer to it; see
+    /// [`next_request_timestamp`](Self::next_request_timestamp).
     last_stamp: Time,
-    /// Until this time, a request that no majority has granted is repeated within milliseconds.
-    /// Afterwards it is repeated at the usual interval.
+    /// Until this time, a vote request that no majority has granted is repeated within
+    /// milliseconds. Afterwards it is repeated at the usual interval.
     urgent_until: Time,
-    /// The number of requests since this node last asked for something new. The delay of a retry
-    /// grows with it.
+    /// The number of vote requests since this node last began to request another address or term.
+    /// The delay of a retry grows with it.
     attempts: u32,
-    /// The addresses whose votes this node doesn't need after all. The next request gives them
-    /// back.
+    /// The addresses whose votes this node has requested, but doesn't need any more. The next vote
+    /// request gives them back to the voters.
     unused: Vec<IpAddr>,
 }
 
@@ -97,7 +97,7 @@ pub(crate) enum Intent {
 
 impl Quorum {
     pub(crate) fn new(me: MemberId, voters: Voters, timing: Timing, now: Time) -> Self {
-        let grant_time = timing.grant();
+        let grant_time = timing.vote_validity();
         Self {
             me,
             lists: OwnLists::new(voters),
@@ -156,7 +156,7 @@ impl Quorum {
         // The votes so far were given for the old list, so they count only together with a majority
         // of that list (R20 of `PROTOCOL.md`). A grant doesn't name the list of its request, so
         // note it here, and ignore the grants that are still on their way.
-        let since = self.next_stamp(now);
+        let since = self.next_request_timestamp(now);
         for votes in self.addresses.values_mut() {
             votes.record_former_list(&self.lists.current, since);
         }
@@ -164,12 +164,12 @@ impl Quorum {
         self.requested_at = None;
     }
 
-    /// Marks the requested addresses that a reload has taken from their VIP as retired: their votes
-    /// are kept until the kernel has lost them (R23 of `PROTOCOL.md`). `vips` has the VIP of each
-    /// configured address.
-    pub(crate) fn retire_other_addresses(&mut self, vips: &BTreeMap<IpAddr, VipId>) {
+    /// Marks as retired each address that this node requests votes for, and that a reload has
+    /// removed from its VIP. The node keeps those votes until a new guard has removed the address
+    /// from the kernel (R23 of `PROTOCOL.md`). `vips` has the VIP of each configured address.
+    pub(crate) fn retire_removed_addresses(&mut self, vips: &BTreeMap<IpAddr, VipId>) {
         let has_left = |(address, votes): &(&IpAddr, &Votes)| {
-            let requested = votes.requested_for();
+            let requested = votes.requested_vip_and_term();
             requested.is_some_and(|(vip, _)| vips.get(address) != Some(&vip))
         };
         let left = self.addresses.iter().filter(has_left);
@@ -178,17 +178,17 @@ impl Quorum {
 
     /// Gives back the votes for the addresses that a reload has taken from their VIPs. Call this
     /// when a new guard has removed them from the kernel (R23 of `PROTOCOL.md`).
-    pub(crate) fn return_retired_votes(&mut self) {
+    pub(crate) fn give_back_retired_votes(&mut self) {
         for address in std::mem::take(&mut self.retired) {
-            self.return_vote(address);
+            self.give_back_votes(address);
         }
     }
 
     /// Gives back all votes for an address with the next request, so that another node can get them
     /// at once. This node's kernel must not have the address.
-    pub(crate) fn return_vote(&mut self, address: IpAddr) {
+    pub(crate) fn give_back_votes(&mut self, address: IpAddr) {
         let votes = self.addresses.entry(address).or_default();
-        votes.clear();
+        votes.clear_request_and_grants();
         votes.end_unused_promise(self.me, Incarnation::default(), u64::MAX);
         self.unused.push(address);
     }
@@ -198,14 +198,16 @@ impl Quorum {
         &self.lists.current
     }
 
-    /// When this node begins to grant votes after its start (R14 of `PROTOCOL.md`).
-    pub(crate) fn grants_from(&self) -> Time {
+    /// When this node begins to grant votes after its start. Before that, promises that it made
+    /// before a restart may still be valid (R14 of `PROTOCOL.md`).
+    pub(crate) fn voting_begins_at(&self) -> Time {
         self.grants_from
     }
 
-    /// How many voters are alive or suspect, this node included. A voter doesn't count if its other
-    /// list would void its vote (R19 and R20 of `PROTOCOL.md`).
-    pub fn count_present(&self, members: &Members, now: Time) -> usize {
+    /// How many voters run (are alive or suspect), this node included. A voter doesn't count if its
+    /// configured list of voters differs from this node's in a way that would void its vote (R19
+    /// and R20 of `PROTOCOL.md`).
+    pub fn count_running_voters(&self, members: &Members, now: Time) -> usize {
         let others = members
             .alive_or_suspect(now)
             .map(|(id, member)| (id, member.voters()));
@@ -213,9 +215,10 @@ impl Quorum {
             .count_votes(others.chain([(self.me, self.voters())]))
     }
 
-    /// Whether this node is missing from its own list, or gets no majority while it is missing from
-    /// the list of a voter (R19 of `PROTOCOL.md`).
-    pub(crate) fn is_unlisted(&self, members: &Members, now: Time) -> bool {
+    /// Whether the configured lists of voters keep this node from holding a VIP. That is so if it
+    /// is missing from its own list, or if it is missing from a voter's list and can't get a
+    /// majority (R19 of `PROTOCOL.md`).
+    pub(crate) fn is_excluded_by_voter_lists(&self, members: &Members, now: Time) -> bool {
         let own = self.voters();
         let lists = || {
             members
@@ -229,7 +232,7 @@ impl Quorum {
 
     /// The lists of voters of this node and of the responsive members. They decide whether a reload
     /// may change this node's list now (R21 of `PROTOCOL.md`).
-    pub fn known_lists(&self, members: &Members, now: Time) -> KnownLists {
+    pub fn known_voter_lists(&self, members: &Members, now: Time) -> KnownLists {
         let own = self.voters().clone();
         let others = members.responsive(now);
         let others = others.map(|(id, member)| (id, member.voters().clone()));
@@ -253,7 +256,8 @@ impl Quorum {
             .filter(|id| self.voters().contains(*id))
     }
 
-    /// The node to which this node has promised an address.
+    /// The node that has this node's vote for an address. `None` if there is none, or if that
+    /// promise has expired.
     pub fn promised_to(&self, address: IpAddr, now: Time) -> Option<MemberId> {
         self.addresses.get(&address)?.promised_to(now)
     }
@@ -275,7 +279,7 @@ impl Quorum {
 
     /// Handles a member's vote request. Returns the grant to send back, or `None` if no address is
     /// granted.
-    pub(crate) fn answer_request(
+    pub(crate) fn answer_vote_request(
         &mut self,
         from: MemberId,
         incarnation: Incarnation,
@@ -307,11 +311,11 @@ impl Quorum {
         let mut addresses = Vec::new();
         for &RequestedAddress { address, vip, term } in &request.addresses {
             let votes = self.addresses.entry(address).or_default();
-            if votes.promise(from, incarnation, (vip, term), requested_at, now, until) {
+            if votes.try_promise(from, incarnation, (vip, term), requested_at, now, until) {
                 addresses.push(address);
             }
         }
-        let other_lists = self.lists.other_than(&request.voters, now);
+        let other_lists = self.lists.lists_other_than(&request.voters, now);
         (!addresses.is_empty()).then_some(Grant {
             requested_at,
             valid_for,
@@ -323,6 +327,8 @@ impl Quorum {
     /// Records a member's grant for one of this node's vote requests.
     pub(crate) fn record_grant(&mut self, from: MemberId, grant: &Grant, now: Time) {
         let requested_at = Time::from_nanos(grant.requested_at);
+        // This node has sent no request with such a late timestamp, and the vote would last too
+        // long.
         if requested_at > now.max(self.last_stamp) {
             return;
         }
@@ -336,39 +342,40 @@ impl Quorum {
                 votes.record_vote(from, requested_at, &vote);
             }
         }
-        if self.is_answered() {
+        if self.is_last_request_granted() {
             self.urgent_until = now + self.grant_time * 2;
         }
     }
 
-    /// Records that a node has released a VIP: promises and grants for that term end.
+    /// Records that node `of` has released a VIP that it held in `term`. That ends this node's vote
+    /// for that hold. If `of` is this node, the votes that it has received end, too.
     pub(crate) fn record_resignation(&mut self, of: MemberId, vip: VipId, term: u32) {
         for votes in self.addresses.values_mut() {
             votes.record_resignation(of, vip, term);
-            if of == self.me && votes.requested_for() == Some((vip, term)) {
-                votes.clear();
+            if of == self.me && votes.requested_vip_and_term() == Some((vip, term)) {
+                votes.clear_request_and_grants();
             }
         }
     }
 
-    /// Sets whether and why this node requests the votes for some addresses. `hold` is their VIP
-    /// and its term.
-    pub(crate) fn set_intent(
+    /// Sets whether this node requests the votes for `addresses`, and whether it does so to acquire
+    /// or to keep them. `hold` is their VIP, and the term (number) of the hold.
+    pub(crate) fn set_vote_intent(
         &mut self,
         addresses: &[IpAddr],
         intent: Intent,
         hold: (VipId, u32),
         now: Time,
     ) {
-        let since = self.next_stamp(now);
+        let since = self.next_request_timestamp(now);
         for address in addresses {
             if self.retired.contains(address) {
                 continue;
             }
             let votes = self.addresses.entry(*address).or_default();
-            let is_new = votes.requested_for() != Some(hold);
+            let is_new = votes.requested_vip_and_term() != Some(hold);
             match (votes.set_intent(intent, hold, since), intent) {
-                (Intent::Acquire, Intent::None) => self.return_vote(*address),
+                (Intent::Acquire, Intent::None) => self.give_back_votes(*address),
                 (_, Intent::Acquire | Intent::Hold) if is_new => {
                     self.requested_at = None;
                     self.attempts = 0;
@@ -384,7 +391,11 @@ impl Quorum {
     /// Returns the vote request for all members, if one is due. If this node `advertises` now, the
     /// request goes out up to half an interval early, so that both messages wake the members only
     /// once.
-    pub(crate) fn next_request(&mut self, now: Time, advertises: bool) -> Option<VoteRequest> {
+    pub(crate) fn take_due_vote_request(
+        &mut self,
+        now: Time,
+        advertises: bool,
+    ) -> Option<VoteRequest> {
         let joins = advertises
             && self
                 .requested_at
@@ -392,16 +403,16 @@ impl Quorum {
         if now < self.request_due_at(now)? && !joins {
             return None;
         }
-        self.last_stamp = self.next_stamp(now);
+        self.last_stamp = self.next_request_timestamp(now);
         let requested_at = self.last_stamp.as_nanos();
         let valid_for = self.grant_time;
         let own_vote = Vote {
             until: self.grant_end(now, valid_for),
-            other_lists: self.lists.other_than(self.voters(), now),
+            other_lists: self.lists.lists_other_than(self.voters(), now),
         };
         let mut addresses = Vec::new();
         for (address, votes) in &mut self.addresses {
-            let Some(hold @ (vip, term)) = votes.requested_for() else {
+            let Some(hold @ (vip, term)) = votes.requested_vip_and_term() else {
                 continue;
             };
             addresses.push(RequestedAddress {
@@ -412,7 +423,7 @@ impl Quorum {
             // This node votes for itself, unless it has just started or has promised the address to
             // another node.
             if now >= self.grants_from
-                && votes.promise(
+                && votes.try_promise(
                     self.me,
                     Incarnation::default(),
                     hold,
@@ -439,11 +450,12 @@ impl Quorum {
     /// The timestamp for the next vote request: `now`, but later than that of the last one. A grant
     /// names its request by this time, so it has to be unique. Otherwise a grant for a term that
     /// has just ended would count for the next term.
-    fn next_stamp(&self, now: Time) -> Time {
+    fn next_request_timestamp(&self, now: Time) -> Time {
         now.max(self.last_stamp + Duration::from_nanos(1))
     }
 
-    /// When the next request is due, if this node needs votes.
+    /// When the next vote request is due. `None` if this node needs no votes, and has none to give
+    /// back.
     pub(crate) fn request_due_at(&self, now: Time) -> Option<Time> {
         if !self.unused.is_empty() {
             return Some(now);
@@ -452,7 +464,7 @@ impl Quorum {
         let Some(requested_at) = self.requested_at else {
             return Some(now);
         };
-        let is_urgent = now < self.urgent_until && !self.is_answered();
+        let is_urgent = now < self.urgent_until && !self.is_last_request_granted();
         // The regular request is due a quarter of an interval late, because it usually leaves
         // together with the next advertisement before then.
         Some(
@@ -473,8 +485,8 @@ impl Quorum {
         (FIRST_RETRY * 2_u32.pow(doublings)).min(LONGEST_RETRY)
     }
 
-    /// Whether a majority has granted everything that the last request asked for.
-    fn is_answered(&self) -> bool {
+    /// Whether a majority has granted all addresses that the last vote request asked for.
+    fn is_last_request_granted(&self) -> bool {
         let Some(requested_at) = self.requested_at else {
             return false;
         };
@@ -486,17 +498,18 @@ impl Quorum {
     fn requested_votes(&self) -> impl Iterator<Item = &Votes> {
         self.addresses
             .values()
-            .filter(|votes| votes.requested_for().is_some())
+            .filter(|votes| votes.requested_vip_and_term().is_some())
     }
 
-    /// When a grant expires for the node that has requested it. That is a little earlier than for
-    /// the voter.
+    /// When a vote that was requested at `requested_at` expires for the node that has requested it.
+    /// That is a little earlier than for the voter, because their clocks can run at different
+    /// rates.
     fn grant_end(&self, requested_at: Time, valid_for: Duration) -> Time {
-        requested_at + grant_for_holder(valid_for.min(self.grant_time))
+        requested_at + vote_validity_for_holder(valid_for.min(self.grant_time))
     }
 }
 
-/// The promises and grants that the new daemon of an upgrade inherits.
+/// The votes that this node has given and received, as the new daemon of an upgrade inherits them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedVotes {

@@ -29,10 +29,12 @@ impl Voters {
         candidate: MemberId,
         nodes: impl Iterator<Item = (MemberId, &'a Self)>,
     ) -> bool {
-        self.count_votes(nodes.filter(|(_, list)| list.contains(candidate))) >= self.needed()
+        self.count_votes(nodes.filter(|(_, list)| list.contains(candidate))) >= self.majority_size()
     }
 
-    /// How many of the votes of these `nodes` count for a node with this list.
+    /// How many of `nodes` have a vote that counts for a candidate with this list of voters. Each
+    /// node comes with its own list. Its vote counts if it is in this list, the two lists differ by
+    /// one node at most, and a differing list has a majority among `nodes`, too.
     pub(super) fn count_votes<'a>(
         &self,
         nodes: impl Iterator<Item = (MemberId, &'a Self)>,
@@ -46,7 +48,7 @@ impl Voters {
     }
 
     fn is_majority(&self, nodes: impl Iterator<Item = MemberId>) -> bool {
-        nodes.filter(|id| self.contains(*id)).count() >= self.needed()
+        nodes.filter(|id| self.contains(*id)).count() >= self.majority_size()
     }
 
     /// Until when a majority of this list's voters has a valid vote, given when each node's vote
@@ -55,7 +57,9 @@ impl Voters {
         let of_voters = ends.filter(|(id, _)| self.contains(*id));
         let mut ends: Vec<Time> = of_voters.map(|(_, until)| until).collect();
         ends.sort_unstable_by(|a, b| b.cmp(a));
-        ends.get(self.needed() - 1).copied().unwrap_or(Time::ZERO)
+        ends.get(self.majority_size() - 1)
+            .copied()
+            .unwrap_or(Time::ZERO)
     }
 }
 
@@ -64,8 +68,8 @@ impl Voters {
 #[serde(default)]
 pub(super) struct OwnLists {
     pub(super) current: Voters,
-    /// The former lists, each with the time until which a holder can still have grants that were
-    /// given under it.
+    /// The lists of voters that reloads have replaced, each with the time until which a holder can
+    /// still have votes that were given under it.
     former: Vec<(Voters, Time)>,
 }
 
@@ -85,9 +89,10 @@ impl OwnLists {
         self.former.push((old, grants_end));
     }
 
-    /// This node's present and recent lists of voters, except the `candidate`'s own list. Its vote
-    /// counts only together with a majority of each of them (R20 of `PROTOCOL.md`).
-    pub(super) fn other_than(&self, candidate: &Voters, now: Time) -> Vec<Voters> {
+    /// This node's present and recent lists of voters, except the one that equals the `candidate`'s
+    /// list. This node's vote counts only together with a majority of each of them (R20 of
+    /// `PROTOCOL.md`).
+    pub(super) fn lists_other_than(&self, candidate: &Voters, now: Time) -> Vec<Voters> {
         let recent = self.former.iter().filter(|(_, until)| now < *until);
         let lists = recent.map(|(list, _)| list).chain([&self.current]);
         lists.filter(|list| *list != candidate).cloned().collect()
@@ -100,33 +105,35 @@ impl OwnLists {
 #[serde(default)]
 pub struct KnownLists {
     pub(super) own: Voters,
-    /// The list of each node, including this one.
+    /// The configured list of voters of each running node, including this one.
     pub(super) by_node: BTreeMap<MemberId, Voters>,
-    /// The nodes that grant no votes yet (R14 of `PROTOCOL.md`).
+    /// The nodes that have just started, and so grant no votes yet (R14 of `PROTOCOL.md`).
     pub(super) starting: BTreeSet<MemberId>,
 }
 
 /// Why a running node can't change its list of voters (R21 of `PROTOCOL.md`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChangeError {
-    /// The old and the new list differ by more than one node.
+    /// The old and the new list of voters differ by more than one node.
     TooLarge,
     /// The previous change of the list has not reached a majority of the voters yet.
     Unfinished {
-        /// The voters that are silent, or have neither the present list nor the new one.
+        /// The voters that are silent, or that have neither the present list of voters nor the new
+        /// one.
         lagging: Vec<MemberId>,
     },
     /// The added voter doesn't run, or can't vote yet.
     NewVoterAbsent(MemberId),
-    /// No majority of the new list runs and can vote.
+    /// The nodes that run and can vote are no majority of the new list of voters.
     NoMajority {
-        /// The voters of the new list that don't.
+        /// The voters of the new list that don't run, can't vote yet, or have neither the present
+        /// list nor the new one.
         absent: Vec<MemberId>,
     },
 }
 
 impl KnownLists {
-    /// Whether a node runs, with any list.
+    /// Whether `node` is this node or a responsive member, regardless of its list of voters.
     pub fn is_running(&self, node: MemberId) -> bool {
         self.by_node.contains_key(&node)
     }
@@ -148,7 +155,7 @@ impl KnownLists {
         };
         let (up_to_date, lagging): (Vec<_>, Vec<_>) =
             self.own.ids().iter().copied().partition(is_up_to_date);
-        if up_to_date.len() < self.own.needed() {
+        if up_to_date.len() < self.own.majority_size() {
             return Err(ChangeError::Unfinished { lagging });
         }
         // A node that has missed a change may always follow the majority.
@@ -160,7 +167,7 @@ impl KnownLists {
         let (voting, absent): (Vec<_>, Vec<_>) = new.ids().iter().copied().partition(votes);
         if let Some(added) = absent.iter().find(|id| !self.own.contains(**id)) {
             Err(ChangeError::NewVoterAbsent(*added))
-        } else if voting.len() < new.needed() {
+        } else if voting.len() < new.majority_size() {
             Err(ChangeError::NoMajority { absent })
         } else {
             Ok(())

@@ -1,7 +1,8 @@
 //! The timeline: the events of all nodes, as the background thread stores and exchanges them.
 //!
-//! Events are not values of gossip, but messages on its channel. So they never queue before an
-//! override or a health view, and they outlast the node that has sent them.
+//! Events travel as separate messages on the gossip channel, not as gossip key-value pairs. So they
+//! never delay an operator's override or a health check result, and they remain available after the
+//! node that sent them is gone.
 
 mod replica;
 
@@ -20,17 +21,21 @@ use chinthe_report::admin::EventLog;
 use chinthe_report::telemetry::{Record, log};
 use chinthe_wire::random;
 
-/// The shortest time between two pushes of this node's events.
+/// The shortest time between two messages in which this node sends its new events to the other
+/// members.
 const PUSH_INTERVAL: Duration = Duration::from_millis(100);
 /// In a large cluster, the time between two pushes is this much for each peer. So a node receives
 /// at most 50 pushes per second, even if all members have events.
 const PUSH_INTERVAL_PER_PEER: Duration = Duration::from_millis(20);
-/// A message that seems to have been on its way for longer than this is ignored.
+/// A peer's message with events is ignored if its send time differs from its arrival by more than
+/// this, after correction for the offset of the peer's clock. That offset is then probably wrong.
 const LONGEST_TRANSIT: SignedDuration = SignedDuration::from_secs(1);
-/// How many messages of peers can wait. A later request repairs the loss of further ones.
+/// How many messages from peers can wait for the timeline's task. Further ones are dropped, and the
+/// task requests the missing events later.
 const QUEUE_MESSAGES: usize = 256;
 
-/// The control loop's handle for the timeline.
+/// The control loop's handle for the timeline: the log of all nodes' events, which a background
+/// task stores and exchanges with the other members.
 pub(crate) struct Timeline {
     pub(crate) log: EventLog,
     inherited: Option<oneshot::Sender<String>>,
@@ -47,7 +52,8 @@ struct Received {
 
 impl Timeline {
     /// Returns the handle, and the task that stores and exchanges the events. The task begins after
-    /// [`inherit`](Self::inherit). `publish` gets a key and its value for gossip.
+    /// [`inherit_events`](Self::inherit_events). It calls `publish` with a key and a value to
+    /// gossip.
     pub(crate) fn new(
         node: String,
         own: log::Events,
@@ -74,33 +80,42 @@ impl Timeline {
             messages,
         };
         let run = async move {
-            task.replica.inherit(&lines.await.unwrap_or_default());
+            task.replica
+                .add_inherited_events(&lines.await.unwrap_or_default());
             task.run(received, publish).await;
         };
         (timeline, run)
     }
 
-    /// Sets the events of the old daemon. Only the first call counts.
-    pub(crate) fn inherit(&mut self, lines: String) {
+    /// Passes the events of the previous daemon in an upgrade, one line of JSON each, to the
+    /// timeline's task, which then starts. Only the first call has an effect.
+    pub(crate) fn inherit_events(&mut self, lines: String) {
         // The send fails only if the background thread has ended.
         let _ = self.inherited.take().map(|inherited| inherited.send(lines));
     }
 
-    /// Exchanges events with the members of `directory` from now on.
+    /// Sets the peers with which the timeline exchanges events: the members in gossip's `directory`
+    /// that have not left and that support the exchange.
     pub(crate) fn set_peers(&self, directory: &Directory) {
         let running = directory.members.values().filter(|entry| !entry.has_left());
         let peers = running.filter_map(|entry| {
             Some(Peer {
                 address: entry.address,
-                fingerprint: gossip_keys::events_fingerprint(&entry.values)?,
+                fingerprint: gossip_keys::parse_events_fingerprint(&entry.values)?,
                 is_live: entry.live,
             })
         });
         self.peers.send_replace(peers.collect());
     }
 
-    /// Passes on the message of a peer whose wall clock is `ahead` of this node's. Never blocks.
-    pub(crate) fn receive(&self, from: SocketAddr, message: Vec<u8>, ahead: SignedDuration) {
+    /// Queues a peer's message for the timeline's task, or drops it if the queue is full. `ahead`
+    /// is how far the peer's wall clock is ahead of this node's. Never blocks.
+    pub(crate) fn queue_peer_message(
+        &self,
+        from: SocketAddr,
+        message: Vec<u8>,
+        ahead: SignedDuration,
+    ) {
         // See `QUEUE_MESSAGES`.
         let _ = self.messages.try_send(Received {
             from,
@@ -132,22 +147,22 @@ impl Task {
         loop {
             tokio::select! {
                 Some(record) = self.own.queue.recv() => {
-                    self.store(record);
+                    self.store_own_event(record);
                     self.store_queued_events();
                 }
-                Some(received) = messages.recv() => self.answer(&received),
+                Some(received) = messages.recv() => self.handle_peer_message(&received),
                 () = sleep_until(may_push_at), if self.replica.has_events_to_push() => {
                     may_push_at = Instant::now() + self.push_interval();
-                    self.push();
+                    self.push_new_events();
                 }
                 _ = ticks.tick() => {
-                    self.follow_clock();
+                    self.compensate_clock_step();
                     self.own.refill();
-                    self.request_events();
+                    self.request_missing_events();
                     if let Some(fingerprint) = self.replica.next_fingerprint_to_publish()
                         && published.replace(fingerprint) != Some(fingerprint)
                     {
-                        publish(gossip_keys::events_value(fingerprint));
+                        publish(gossip_keys::events_fingerprint_value(fingerprint));
                     }
                 }
             }
@@ -156,19 +171,20 @@ impl Task {
 
     fn store_queued_events(&mut self) {
         while let Ok(record) = self.own.queue.try_recv() {
-            self.store(record);
+            self.store_own_event(record);
         }
     }
 
-    fn store(&mut self, mut record: Record) {
-        self.follow_clock();
+    fn store_own_event(&mut self, mut record: Record) {
+        self.compensate_clock_step();
         // The clock may have been set back while the event was in the queue.
         record.at = record.at.min(Timestamp::now());
-        self.replica.add_own(record);
+        self.replica.add_own_event(record);
     }
 
-    /// Moves the stored events along with a step of the wall clock, so that new ones come after them.
-    fn follow_clock(&mut self) {
+    /// Detects a step of this node's wall clock, and shifts the times of the stored events by the
+    /// same amount, so that new events still sort after them.
+    fn compensate_clock_step(&mut self) {
         let before = Instant::now();
         let (wall, now) = (Timestamp::now(), Instant::now());
         // A pause of this thread between the two clocks would look like a step.
@@ -183,8 +199,8 @@ impl Task {
         }
     }
 
-    fn answer(&mut self, received: &Received) {
-        self.follow_clock();
+    fn handle_peer_message(&mut self, received: &Received) {
+        self.compensate_clock_step();
         let Received {
             from,
             message,
@@ -200,14 +216,14 @@ impl Task {
         if (now.as_duration() - sent_at + *ahead).abs() > LONGEST_TRANSIT {
             return;
         }
-        if let Some(answer) = self.replica.receive(*from, message, *ahead, now) {
-            self.send(&answer, &[*from]);
+        if let Some(answer) = self.replica.handle_message(*from, message, *ahead, now) {
+            self.send_with_timestamp(&answer, &[*from]);
         }
     }
 
-    /// Sends a message after the time of the wall clock that its events refer to: microseconds since
-    /// the epoch, in eight bytes.
-    fn send(&self, message: &[u8], recipients: &[SocketAddr]) {
+    /// Sends a message to the `recipients`, prefixed with the send time on the wall clock that its
+    /// events refer to: microseconds since the epoch, in eight bytes, little-endian.
+    fn send_with_timestamp(&self, message: &[u8], recipients: &[SocketAddr]) {
         let (wall, woke_at) = self.clocks;
         let elapsed = SignedDuration::try_from(woke_at.elapsed()).unwrap_or_default();
         let sent_at = wall.checked_add(elapsed).unwrap_or(wall).as_microsecond();
@@ -220,32 +236,33 @@ impl Task {
         PUSH_INTERVAL.max(PUSH_INTERVAL_PER_PEER * peers)
     }
 
-    fn push(&mut self) {
+    fn push_new_events(&mut self) {
         let peers = self
             .peers
             .borrow()
             .iter()
             .map(|peer| peer.address)
             .collect::<Vec<_>>();
-        let push = self.replica.next_push();
-        self.send(&push, &peers);
+        let push = self.replica.take_next_push_message();
+        self.send_with_timestamp(&push, &peers);
     }
 
-    fn request_events(&mut self) {
+    fn request_missing_events(&mut self) {
         let peers = self.peers.borrow().clone();
         let random = usize::from_le_bytes(random());
-        if let Some((peer, request)) = self.replica.next_request(&peers, random) {
-            self.send(&request, &[peer]);
+        if let Some((peer, request)) = self.replica.next_catch_up_request(&peers, random) {
+            self.send_with_timestamp(&request, &[peer]);
         }
     }
 }
 
-/// Pushes the last events of a node that stops: they explain why its VIPs have moved.
+/// Sends a stopping node's last events to the other members, because these events explain why its
+/// VIPs have moved.
 impl Drop for Task {
     fn drop(&mut self) {
         self.store_queued_events();
         while self.replica.has_events_to_push() {
-            self.push();
+            self.push_new_events();
         }
     }
 }

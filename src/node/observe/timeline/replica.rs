@@ -24,12 +24,12 @@ use chinthe_config::is_name;
 use chinthe_report::admin::{EventLog, VersionVector};
 use chinthe_report::telemetry::Record;
 
-/// The bytes of JSON that the events of one message have at most. Compressed, they need a few
+/// The maximum size of all events in one message, in bytes of JSON. Compressed, they need a few
 /// datagrams.
 const MAX_BATCH_LENGTH: usize = 12_000;
-/// The bytes of JSON that one event has at most.
+/// The maximum size of one event from a peer, in bytes of JSON. A larger event is dropped.
 const MAX_EVENT_LENGTH: usize = 4000;
-/// A longer text in an event is cut to this many characters.
+/// The maximum length of a text field in an event, in characters. A longer text is truncated.
 const MAX_TEXT_LENGTH: usize = 400;
 
 type Document = Map<String, Value>;
@@ -37,37 +37,40 @@ type Document = Map<String, Value>;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Message {
-    /// The sender's next own events.
+    /// New events that have happened on the sender, which it sends to all members without a
+    /// request.
     Push(Vec<Document>),
     Request(VersionVector),
     Reply {
         events: Vec<Document>,
-        /// The sender's fingerprint.
+        /// The hash of the sender's version vector, which identifies the set of events that it has.
         fingerprint: u64,
         has_more: bool,
     },
 }
 
-/// A member that exchanges events. One of version 0.6.0 doesn't.
+/// Another member with which this node exchanges events. Members of version 0.6.0 don't take part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Peer {
     pub(crate) address: SocketAddr,
-    /// The fingerprint that the member has published.
+    /// The hash that the member has published by gossip to identify the set of events that it has.
     pub(crate) fingerprint: u64,
-    /// Gossip has had heartbeats of the member lately.
+    /// Whether gossip has received heartbeats of the member lately.
     pub(crate) is_live: bool,
 }
 
 pub(super) struct Replica {
     node: String,
     run: u64,
-    /// The sequence number of this run's last event.
+    /// The sequence number of the last event that this daemon has created since its start.
     sequence: u64,
-    /// The sequence number of this run's last event that was pushed.
+    /// The sequence number of this daemon's last event that has been sent to the other members.
     pushed: u64,
     pub(super) log: EventLog,
-    /// The fingerprint that each peer had when this node got all its events. Two replicas can differ
-    /// for good, if one has dropped an old run.
+    /// For each peer, its fingerprint (the hash of its version vector) when this node last fetched
+    /// all its events. No further request goes to the peer until that changes. Comparing with the
+    /// own fingerprint is not enough: two replicas differ permanently if one has dropped the events
+    /// of an old daemon.
     fetched: BTreeMap<SocketAddr, u64>,
     /// This node has sent a request since the last tick. Every peer would reply with the same
     /// events, so a gap in a push then waits for the next tick.
@@ -91,19 +94,19 @@ impl Replica {
     }
 
     /// Adds the events of the old daemon in an upgrade, one line of JSON each.
-    pub(super) fn inherit(&mut self, lines: &str) {
+    pub(super) fn add_inherited_events(&mut self, lines: &str) {
         let read = |line: &str| Record::read(serde_json::from_str(line).ok()?);
         for record in lines.lines().filter_map(read) {
             // A daemon of version 0.6.0 has only its own events, and doesn't number them.
             if record.position().is_some() {
                 self.log.push(record);
             } else {
-                self.add_own(record);
+                self.add_own_event(record);
             }
         }
     }
 
-    pub(super) fn add_own(&mut self, mut record: Record) {
+    pub(super) fn add_own_event(&mut self, mut record: Record) {
         for value in record.fields.values_mut() {
             if let Value::String(text) = value {
                 *text = text.chars().take(MAX_TEXT_LENGTH).collect();
@@ -114,7 +117,8 @@ impl Replica {
         self.log.push(record);
     }
 
-    /// A hash of the version vector. Nodes with the same one have nothing to send each other.
+    /// A hash of the version vector, which has the highest stored sequence number for each run of a
+    /// daemon. Nodes with the same hash have no events to send each other.
     pub(super) fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.log.versions().hash(&mut hasher);
@@ -136,8 +140,9 @@ impl Replica {
         self.pushed < self.sequence
     }
 
-    /// The message for all peers with this node's next events.
-    pub(super) fn next_push(&mut self) -> Vec<u8> {
+    /// Encodes the next batch of this node's unsent events as a message for all peers, and records
+    /// them as sent.
+    pub(super) fn take_next_push_message(&mut self) -> Vec<u8> {
         let is_new = |run, sequence| run == self.run && sequence > self.pushed;
         let (records, has_more) = self.log.select(is_new, MAX_BATCH_LENGTH);
         self.pushed = match records.last().and_then(Record::position) {
@@ -149,9 +154,10 @@ impl Replica {
         ))
     }
 
-    /// A request to one of the `peers` that may have events which this node lacks. `random` chooses
-    /// among them.
-    pub(super) fn next_request(
+    /// Chooses one of the `peers` that may have events which this node lacks, and returns its
+    /// address with an encoded request for them. `random` makes the choice. `None` if there is no
+    /// such peer.
+    pub(super) fn next_catch_up_request(
         &mut self,
         peers: &[Peer],
         random: usize,
@@ -169,16 +175,17 @@ impl Replica {
             candidates.retain(|peer| peer.is_live);
         }
         let peer = candidates.get(random.checked_rem(candidates.len())?)?;
-        Some((peer.address, self.request()))
+        Some((peer.address, self.encode_request()))
     }
 
-    fn request(&mut self) -> Vec<u8> {
+    fn encode_request(&mut self) -> Vec<u8> {
         self.has_requested = true;
         encode(&Message::Request(self.log.versions()))
     }
 
-    /// Handles the message of a peer whose clock is `ahead` of this node's. Returns the answer.
-    pub(super) fn receive(
+    /// Handles a peer's message: stores the events in it, or answers a request. `ahead` is how far
+    /// the peer's wall clock is ahead of this node's. Returns the message to send back, if any.
+    pub(super) fn handle_message(
         &mut self,
         from: SocketAddr,
         message: &[u8],
@@ -187,14 +194,14 @@ impl Replica {
     ) -> Option<Vec<u8>> {
         match serde_json::from_slice(message).ok()? {
             Message::Push(events) => {
-                let records = read_events(events, ahead, now);
+                let records = parse_peer_events(events, ahead, now);
                 let (run, first) = records.first()?.position()?;
                 let last = self.log.versions().get(&run).copied().unwrap_or(0);
                 // An earlier push is missing. The version vector can't describe a gap.
                 if first > last.saturating_add(1) {
-                    return (!self.has_requested).then(|| self.request());
+                    return (!self.has_requested).then(|| self.encode_request());
                 }
-                self.add_foreign(records);
+                self.add_peer_events(records);
                 None
             }
             Message::Request(versions) => {
@@ -213,17 +220,17 @@ impl Replica {
                 has_more,
             } => {
                 let before = self.fingerprint();
-                self.add_foreign(read_events(events, ahead, now));
+                self.add_peer_events(parse_peer_events(events, ahead, now));
                 if !has_more {
                     self.fetched.insert(from, fingerprint);
                 }
                 // Without progress, another peer has sent the same events, and continues.
-                (has_more && self.fingerprint() != before).then(|| self.request())
+                (has_more && self.fingerprint() != before).then(|| self.encode_request())
             }
         }
     }
 
-    fn add_foreign(&self, records: Vec<Record>) {
+    fn add_peer_events(&self, records: Vec<Record>) {
         for record in records {
             if record.position().is_some_and(|(run, _)| run != self.run) {
                 self.log.push(record);
@@ -236,12 +243,13 @@ fn encode(message: &Message) -> Vec<u8> {
     serde_json::to_vec(message).expect("text and numbers can be written as JSON")
 }
 
-/// The valid events of a peer, with their times on this node's clock.
-fn read_events(events: Vec<Document>, ahead: SignedDuration, now: Timestamp) -> Vec<Record> {
+/// Parses the events from a peer, drops the invalid ones, and converts their times to this node's
+/// wall clock. `ahead` is how far the peer's clock is ahead.
+fn parse_peer_events(events: Vec<Document>, ahead: SignedDuration, now: Timestamp) -> Vec<Record> {
     let read = |event: Document| {
         let fields = event.into_iter().filter_map(|(name, value)| match value {
-            Value::String(text) => Some((printable(&name), printable(&text).into())),
-            Value::Bool(_) | Value::Number(_) => Some((printable(&name), value)),
+            Value::String(text) => Some((sanitize_text(&name), sanitize_text(&text).into())),
+            Value::Bool(_) | Value::Number(_) => Some((sanitize_text(&name), value)),
             Value::Null | Value::Array(_) | Value::Object(_) => None,
         });
         let mut record = Record::read(fields.collect())?;
@@ -253,8 +261,9 @@ fn read_events(events: Vec<Document>, ahead: SignedDuration, now: Timestamp) -> 
     events.into_iter().filter_map(read).collect()
 }
 
-/// Cuts a text, and replaces all but printable ASCII, as in the other values of gossip.
-fn printable(text: &str) -> String {
+/// Truncates a text to `MAX_TEXT_LENGTH` characters, and replaces each that is not printable ASCII
+/// with `?`, as in the values of gossip.
+fn sanitize_text(text: &str) -> String {
     let filter = |c: char| {
         if c == ' ' || c.is_ascii_graphic() {
             c

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
 
-use self::fence::{Fence, FencedVip, Table, numbers};
+use self::fence::{Fence, FencedVip, Table, vip_numbers_in_table};
 use self::ring::{RingAddress, RingRules, RingTables};
 use self::tables::Tables;
 use crate::clock::now;
@@ -27,9 +27,9 @@ use crate::forwarding::conntrack_setting;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::Reporter;
-use crate::launcher::channel::async_socket;
+use crate::launcher::channel::register_with_tokio;
 use crate::netlink::nf_tables::{
-    Batch, Family, TableName, WatchedTable, read_changes, watch_changes,
+    Batch, Family, TableName, WatchedTable, open_nftables_event_socket, read_changes_by_others,
 };
 use chinthe_config::ServedPorts;
 use chinthe_core::guard::{Guard, GuardEvent, GuardedVip, Part, Report, VipIndex};
@@ -45,7 +45,8 @@ pub(crate) struct Firewall {
     table: TableName,
     pub(crate) fence: Fence,
     last_fence_report: Option<Report>,
-    /// An interface whose fence is suspended, because no beacons leave it.
+    /// The name of an interface through which this node's multicast advertisements (beacons) don't
+    /// leave. The fence depends on them, so it drops no packets of that interface's VIPs.
     without_beacons: Option<String>,
     pub(crate) ring_rules: RingRules,
     changes: Option<AsyncFd<OwnedFd>>,
@@ -54,7 +55,8 @@ pub(crate) struct Firewall {
 }
 
 impl Firewall {
-    /// Opens the connections to the kernel. Nothing is changed yet.
+    /// Opens the netlink sockets for the guard's nftables tables. Nothing is changed in the kernel
+    /// yet.
     pub(crate) fn open(config: &GuardConfig, tables: Tables, reporter: Reporter) -> Self {
         let table = TableName::of_instance(config.instance);
         Self {
@@ -70,52 +72,60 @@ impl Firewall {
             without_beacons: None,
             ring_rules: RingRules::new(table.clone(), config.timing.rule_lifetime()),
             table,
-            changes: watch_changes().and_then(async_socket).ok(),
+            changes: open_nftables_event_socket()
+                .and_then(register_with_tokio)
+                .ok(),
             tables,
         }
     }
 
-    /// Installs the whole fence: around the VIPs that this node holds, and open until the holds
-    /// end.
+    /// Installs the fence, the nftables table that blocks the VIPs of a hung node. It lets the
+    /// packets of each held VIP pass until this node's hold of the VIP expires.
     pub(crate) async fn install_fence(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
         let suspended = vips
             .iter()
             .position(GuardedVip::is_fence_suspended)
             .map(VipIndex);
-        let without_beacons = suspended.map(|vip| interfaces.of(vip).name.clone());
+        let without_beacons = suspended.map(|vip| interfaces.interface_of_vip(vip).name.clone());
         if self.without_beacons != without_beacons {
             let describe =
                 |name| format!("to send multicast advertisements on `{name}`, so the fence is off");
             let reason = without_beacons.as_ref().map(describe);
-            self.reporter.add(&Report::Rejected(Part::Beacons, reason));
+            self.reporter
+                .queue_report(&Report::Rejected(Part::Beacons, reason));
             self.without_beacons = without_beacons;
         }
         for _ in 0..INSTALL_ATTEMPTS {
-            if self.fence.is_given_up() {
+            if self.fence.is_permanently_off() {
                 break;
             }
-            let links = match self.reporter.wait_for(interfaces.kernel.links()).await {
+            let links = match self
+                .reporter
+                .await_with_heartbeats(interfaces.kernel.links())
+                .await
+            {
                 Ok(links) => links,
                 Err(error) => {
                     return self
                         .reporter
-                        .trouble(format!("can't list the interfaces: {error}"));
+                        .report_trouble(format!("can't list the interfaces: {error}"));
                 }
             };
             let fenced = fenced_vips(vips, interfaces);
             self.reporter
-                .wait_for(self.fence.install(&fenced, &links, now()))
+                .await_with_heartbeats(self.fence.install(&fenced, &links, now()))
                 .await;
             if self.fence.is_installed() {
-                self.reporter.add(&Report::FenceInstalled);
+                self.reporter.queue_report(&Report::FenceInstalled);
                 break;
             }
         }
         self.report_fence();
     }
 
-    /// Opens the fence of the `chosen` VIPs until their holds end. `change` is [`Table::open`] for
-    /// new holds, and [`Table::extend`] for those that last longer now.
+    /// Lets the packets of the `chosen` VIPs pass the fence until this node's holds of them expire.
+    /// `change` is [`Table::build_opening_for_vips`] for new holds, and
+    /// [`Table::build_open_time_extension`] for those that last longer now.
     pub(crate) async fn open_fence(
         &mut self,
         change: fn(&Table, &[(u32, Duration)]) -> Batch,
@@ -123,7 +133,7 @@ impl Firewall {
         vips: &[GuardedVip],
         interfaces: &Interfaces,
     ) {
-        let open = |table: &Table| change(table, &opening_times(chosen, vips));
+        let open = |table: &Table| change(table, &fence_open_times(chosen, vips));
         if self.change_fence(open).await.is_err() {
             // The change fails if another program has removed the table, and the guard has not read
             // that event yet.
@@ -134,26 +144,33 @@ impl Firewall {
     pub(crate) async fn close_fence(&self, vips: &[VipIndex]) {
         // This fails only if another program has removed the table. The guard then installs a new
         // one, in which these VIPs are closed.
-        let _ = self.change_fence(|table| table.close(&numbers(vips))).await;
+        let _ = self
+            .change_fence(|table| table.build_closing_for_vips(&vip_numbers_in_table(vips)))
+            .await;
     }
 
-    /// Changes the fence if it is installed.
+    /// Applies the batch that `change` builds to the fence's nftables table. Does nothing if that
+    /// table is not installed.
     async fn change_fence(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
         if self.fence.is_installed() {
-            self.reporter.wait_for(self.fence.change(change)).await
+            self.reporter
+                .await_with_heartbeats(self.fence.apply_change(change))
+                .await
         } else {
             Ok(())
         }
     }
 
-    /// Removes the fence, because the guard ends.
+    /// Removes the fence's nftables table when the guard process ends.
     pub(crate) async fn uninstall_fence(&mut self) {
         let reason = "the guard has ended".into();
-        self.reporter.wait_for(self.fence.give_up(reason)).await;
+        self.reporter
+            .await_with_heartbeats(self.fence.uninstall_permanently(reason))
+            .await;
         self.report_fence();
     }
 
-    /// Reports the state of the fence, if it has changed.
+    /// Reports to the daemon whether the fence works, or why it doesn't, if that has changed.
     fn report_fence(&mut self) {
         let group = beacon::GROUP;
         let port = beacon::PORT;
@@ -163,22 +180,28 @@ impl Firewall {
             )
         });
         let report = Report::Fence {
-            missing: self.fence.missing().map(str::to_owned).or(suspension),
+            missing: self
+                .fence
+                .missing_reason()
+                .map(str::to_owned)
+                .or(suspension),
         };
         if self.last_fence_report.as_ref() != Some(&report) {
-            self.reporter.add(self.last_fence_report.insert(report));
+            self.reporter
+                .queue_report(self.last_fence_report.insert(report));
         }
     }
 
-    /// Renews the rules of the fence and of the ring, and starts to check whether the fence is open
-    /// for the held VIPs among `leased`. Does not wait for the kernel.
-    pub(crate) fn renew(
+    /// Renews the lifetimes of the nftables rules of the fence and of the ring, which passes
+    /// packets on to other nodes. Also starts to check whether the fence lets the held VIPs among
+    /// `leased` pass. Does not wait for the kernel.
+    pub(crate) fn renew_fence_and_ring_rules(
         &mut self,
         leased: &[VipIndex],
         vips: &[GuardedVip],
         interfaces: &Interfaces,
     ) {
-        self.fence.renew_around(
+        self.fence.renew_and_query_open_vips(
             leased
                 .iter()
                 .copied()
@@ -186,36 +209,43 @@ impl Firewall {
                 .collect(),
             now(),
         );
-        self.ring_rules
-            .renew(self.ring_tables(vips, interfaces), &mut self.tables.keeper);
+        self.ring_rules.renew_and_query_copies(
+            self.desired_ring_tables(vips, interfaces),
+            &mut self.tables.keeper,
+        );
     }
 
     pub(crate) async fn update_ring_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
-        self.report_dry_run();
-        let tables = self.ring_tables(guard.vips(), interfaces);
+        self.report_ring_dry_run();
+        let tables = self.desired_ring_tables(guard.vips(), interfaces);
         let keeper = &mut self.tables.keeper;
-        let has_changed = self.ring_rules.set(tables, keeper);
-        if has_changed && let Err(error) = self.reporter.wait_for(keeper.wait(Part::Ring)).await {
+        let has_changed = self.ring_rules.install_if_changed(tables, keeper);
+        if has_changed
+            && let Err(error) = self
+                .reporter
+                .await_with_heartbeats(keeper.await_tables_written(Part::Ring))
+                .await
+        {
             self.handle_refused_ring(&error, guard);
         }
     }
 
     fn handle_refused_ring(&self, error: &io::Error, guard: &mut Guard) {
-        self.reporter.trouble(format!("open connections end when a VIP moves, because the kernel refuses the rules for them: {error}"));
+        self.reporter.report_trouble(format!("open connections end when a VIP moves, because the kernel refuses the rules for them: {error}"));
         guard.handle(GuardEvent::RingRulesRefused, now());
     }
 
-    /// Reports whether the kernel has accepted the dry run of the ring's rules, as soon
-    /// as the result is known.
-    fn report_dry_run(&mut self) {
-        if let Some(result) = self.ring_rules.take_dry_run() {
+    /// Reports to the daemon whether the kernel supports the ring's rules, which pass packets on to
+    /// other nodes. Does nothing until the result of their dry run is known.
+    fn report_ring_dry_run(&mut self) {
+        if let Some(result) = self.ring_rules.take_dry_run_result() {
             self.reporter
-                .rejected(Part::Ring, "passing packets on", result.err());
+                .report_rules_result(Part::Ring, "passing packets on", result.err());
         }
     }
 
-    fn ring_tables(&self, vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
-        let mut tables = ring_tables(vips, interfaces);
+    fn desired_ring_tables(&self, vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
+        let mut tables = collect_ring_state(vips, interfaces);
         tables.is_reduced = self.ring_rules.is_reduced;
         // Many ports are many rules, which would only delay a takeover.
         if tables.addresses.iter().any(|address| address.is_closed) {
@@ -226,7 +256,7 @@ impl Firewall {
 
     /// Waits until the kernel reports a change of its firewall rules; forever if it has no
     /// `nf_tables`.
-    pub(crate) async fn rules_change(&self) {
+    pub(crate) async fn await_nftables_event(&self) {
         match &self.changes {
             Some(changes) => drop(
                 changes
@@ -243,7 +273,7 @@ impl Firewall {
     ///
     /// After such a change the guard does not wait for the kernel: it is still busy with that
     /// program, and holds would end meanwhile.
-    pub(crate) async fn maintain(
+    pub(crate) async fn repair_tables_and_read_results(
         &mut self,
         rules_changed: bool,
         guard: &mut Guard,
@@ -258,32 +288,36 @@ impl Firewall {
                 family: Family::Netdev,
                 name: &self.table,
             }];
-            let (changed, has_lost) = read_changes(socket.get_ref(), &fence, self.fence.port());
+            let (changed, has_lost) =
+                read_changes_by_others(socket.get_ref(), &fence, self.fence.netlink_port_id());
             is_fence_changed = !changed.is_empty();
             if has_lost {
                 self.fence.start_comparison();
             }
-            for group in self.tables.keeper.take_foreign_changes() {
-                self.tables.keeper.restore(group);
+            for group in self.tables.keeper.take_groups_changed_by_others() {
+                self.tables.keeper.rewrite_tables(group);
             }
             self.tables.keeper.repair_missed_changes();
         }
-        self.report_dry_run();
-        self.ring_rules.read_dumps(guard);
-        if let Some(error) = self.tables.report_results(&self.reporter) {
+        self.report_ring_dry_run();
+        self.ring_rules.report_whether_copies_left(guard);
+        if let Some(error) = self.tables.report_refused_tables(&self.reporter) {
             self.handle_refused_ring(&error, guard);
         }
         let fence = &mut self.fence;
-        for (vip, is_open) in fence.finished_check() {
+        for (vip, is_open) in fence.take_open_states() {
             guard.handle(GuardEvent::FenceChecked(vip, is_open), now());
         }
-        let was_removed = fence.was_removed(is_fence_changed, now());
+        let was_removed = fence.should_reinstall_after_removal(is_fence_changed, now());
         let is_due = fence
             .install_at()
             .is_some_and(|install_at| now() >= install_at);
         if was_removed
             && !is_due
-            && let Ok(links) = self.reporter.wait_for(interfaces.kernel.links()).await
+            && let Ok(links) = self
+                .reporter
+                .await_with_heartbeats(interfaces.kernel.links())
+                .await
         {
             // Open the restored fence for as long as a beacon would, not just for the rest of each
             // hold. The hold's renewal may still be unread, and the rest could end before the next
@@ -293,14 +327,14 @@ impl Firewall {
                 .iter_mut()
                 .filter_map(|vip| vip.open_for.as_mut())
                 .filter(|time| !time.is_zero());
-            open.for_each(|time| *time = guard.timing().fence());
-            fence.restore(&fenced, &links);
+            open.for_each(|time| *time = guard.timing().fence_open_time());
+            fence.reinstall_without_waiting(&fenced, &links);
         } else if was_removed || is_due {
             self.install_fence(guard.vips(), interfaces).await;
         }
         if was_removed {
             self.reporter
-                .trouble("another program removed the fence; it is installed again".into());
+                .report_trouble("another program removed the fence; it is installed again".into());
         }
         self.report_fence();
     }
@@ -309,22 +343,22 @@ impl Firewall {
 fn fenced_vips(vips: &[GuardedVip], interfaces: &Interfaces) -> Vec<FencedVip> {
     let fenced = VipIndex::enumerate(vips).map(|(at, vip)| FencedVip {
         addresses: vip.config.addresses.clone(),
-        interface: interfaces.of(at).name_in_rules(),
-        mac: interfaces.of(at).mac(),
+        interface: interfaces.interface_of_vip(at).name_for_nftables(),
+        mac: interfaces.interface_of_vip(at).mac(),
         open_for: vip.fence_open_for(now()),
         is_suspended: vip.is_fence_suspended(),
     });
     fenced.collect()
 }
 
-/// Collects what the ring's nftables rules need to know about the VIPs that drain or whose packets
-/// are passed on.
-fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
+/// Collects the state from which the ring's nftables rules are built: the VIPs that this node has
+/// without holding them, and those whose packets it passes on to another node.
+fn collect_ring_state(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
     let mut tables = RingTables::default();
     for (at, vip) in VipIndex::enumerate(vips) {
         let addresses = vip.config.addresses.iter();
-        let interface = interfaces.of(at);
-        if vip.needs_hiding() {
+        let interface = interfaces.interface_of_vip(at);
+        if vip.needs_hiding_from_arp() {
             tables
                 .draining
                 .extend(addresses.clone().filter_map(|address| match address {
@@ -339,11 +373,11 @@ fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
                 .addresses
                 .extend(addresses.map(|address| RingAddress {
                     vip: *address,
-                    ring: vip.ring(),
-                    is_hidden: vip.needs_hiding(),
+                    ring: vip.ring_position(),
+                    is_hidden: vip.needs_hiding_from_arp(),
                     is_closed,
                     interface: interface.index(),
-                    interface_name: interface.name_in_rules(),
+                    interface_name: interface.name_for_nftables(),
                 }));
         }
     }
@@ -358,8 +392,8 @@ fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
 }
 
 /// For each of the `chosen` VIPs: its number in the fence's table, and how long the fence has to
-/// stay open for it.
-fn opening_times(chosen: &[VipIndex], vips: &[GuardedVip]) -> Vec<(u32, Duration)> {
+/// let its packets pass.
+fn fence_open_times(chosen: &[VipIndex], vips: &[GuardedVip]) -> Vec<(u32, Duration)> {
     chosen
         .iter()
         .filter_map(|vip| Some((vip.0 as u32, vips[*vip].fence_open_for(now())?)))

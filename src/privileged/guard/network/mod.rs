@@ -17,7 +17,8 @@ use chinthe_core::{Mac, Message, Resignation};
 use chinthe_wire::seal::{Route, Sealer};
 use chinthe_wire::{AddressUse, message};
 
-/// Sends the guard's resignations to the other nodes.
+/// Sends resignations to the other nodes: the messages with which the guard gives up VIPs in the
+/// name of a dead or hung daemon.
 pub(crate) struct Peers {
     /// This node's own address.
     address: IpAddr,
@@ -36,7 +37,11 @@ impl Peers {
         })
     }
 
-    pub(crate) fn set(&mut self, address: IpAddr, peers: Vec<SocketAddr>) -> io::Result<()> {
+    pub(crate) fn set_address_and_recipients(
+        &mut self,
+        address: IpAddr,
+        peers: Vec<SocketAddr>,
+    ) -> io::Result<()> {
         self.recipients = peers;
         if std::mem::replace(&mut self.address, address) != address {
             self.socket = open_socket(address)?;
@@ -44,8 +49,9 @@ impl Peers {
         Ok(())
     }
 
-    /// Returns how many datagrams the kernel has refused to send.
-    pub(crate) fn resign(&mut self, resignations: Vec<Resignation>) -> u64 {
+    /// Sends each resignation, a message that gives up a VIP, to all other nodes. Returns how many
+    /// datagrams the kernel has refused to send.
+    pub(crate) fn send_resignations(&mut self, resignations: Vec<Resignation>) -> u64 {
         let mut failures = 0;
         // Each recipient gets a socket of its own. Datagrams for a machine that is off wait for ARP or
         // ND, and would fill a common send buffer.
@@ -68,7 +74,8 @@ impl Peers {
     }
 }
 
-/// Opens the socket for resignations, from the node's own address if possible.
+/// Opens a UDP socket for messages to the other nodes, bound to this node's own address if
+/// possible.
 fn open_socket(address: IpAddr) -> io::Result<UdpSocket> {
     let socket =
         UdpSocket::bind((address, 0)).or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
@@ -92,7 +99,7 @@ pub(crate) fn announce(
         };
         if let Err(error) = announced {
             failed[usize::from(address.is_ipv6())] += 1;
-            reporter.trouble(format!("can't announce {address}: {error}"));
+            reporter.report_trouble(format!("can't announce {address}: {error}"));
         }
     }
     VipReport::Announced { failed, first }
@@ -108,7 +115,11 @@ pub(crate) fn ping(addresses: &[IpAddr], interface: &Interface) {
 
 /// Sends ARP or ND probes for the addresses: as a broadcast, to one MAC address, or both, as
 /// `target` says.
-pub(crate) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Interface) {
+pub(crate) fn send_conflict_probes(
+    addresses: &[IpAddr],
+    target: ProbeTarget,
+    interface: &Interface,
+) {
     // A missing interface needs no error here, because the guard reports its state to the daemon
     // separately.
     let Some(open) = &interface.open else { return };
@@ -119,27 +130,32 @@ pub(crate) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Inter
             .into_iter()
             .chain(target.mac.map(Some))
         {
-            let _ = open.neighbours.probe(*address, recipient);
+            let _ = open.neighbours.send_conflict_probe(*address, recipient);
         }
     }
 }
 
 /// Sends ARP or ND requests to machines. A send error looks like a missing reply.
-pub(crate) fn ask(machines: Vec<(IpAddr, Option<Mac>)>, interface: &Interface) {
+pub(crate) fn send_neighbour_requests(machines: Vec<(IpAddr, Option<Mac>)>, interface: &Interface) {
     let Some(open) = &interface.open else { return };
     for (address, mac) in machines {
-        let _ = open.neighbours.ask(address, mac);
+        let _ = open.neighbours.send_neighbour_request(address, mac);
     }
 }
 
-/// Passes the senders of ARP packets to the guard, and what the kernel has about each network.
-pub(crate) fn read_networks(interfaces: &Interfaces, routing: &Routing, guard: &mut Guard) {
+/// Passes to the guard's state machine which other machines are on each interface's network: the
+/// senders of recent ARP packets, and the kernel's gateways and neighbours.
+pub(crate) fn pass_neighbours_to_guard(
+    interfaces: &Interfaces,
+    routing: &Routing,
+    guard: &mut Guard,
+) {
     let mut networks = Vec::new();
     for (at, interface) in InterfaceIndex::enumerate(&interfaces.all) {
         let Some(open) = &interface.open else {
             continue;
         };
-        for (address, mac) in open.neighbours.read_senders() {
+        for (address, mac) in open.neighbours.read_arp_senders() {
             if interfaces.vip_with(address).is_none() {
                 guard.handle(GuardEvent::Heard(at, address, mac), now());
             }
@@ -151,7 +167,7 @@ pub(crate) fn read_networks(interfaces: &Interfaces, routing: &Routing, guard: &
                 interface: at,
                 vips: interfaces.vips_on(at).collect(),
                 gateways: routing
-                    .is_known()
+                    .has_read_tables()
                     .then(|| routing.gateways(index).collect()),
                 neighbours: routing.neighbours(index).collect(),
             });
@@ -161,7 +177,8 @@ pub(crate) fn read_networks(interfaces: &Interfaces, routing: &Routing, guard: &
 }
 
 /// Reads the ARP, ND and ICMP packets of all interfaces. Returns the events for the guard, with
-/// each claim only once, and whether more packets may be queued.
+/// each pair of a VIP and a MAC address that claims it only once, and whether more packets may be
+/// queued.
 pub(crate) fn read_replies(interfaces: &Interfaces) -> (Vec<GuardEvent>, bool) {
     let mut events = Vec::new();
     let mut claims = BTreeSet::new();
@@ -186,7 +203,7 @@ pub(crate) fn read_replies(interfaces: &Interfaces) -> (Vec<GuardEvent>, bool) {
         more |= has_more;
         for (shown, mac) in packets
             .into_iter()
-            .filter(|(_, mac)| !interfaces.is_own(*mac))
+            .filter(|(_, mac)| !interfaces.is_own_mac(*mac))
         {
             match shown {
                 AddressUse::Claimed(address) => match vip_with(address) {
@@ -208,7 +225,7 @@ pub(crate) fn read_replies(interfaces: &Interfaces) -> (Vec<GuardEvent>, bool) {
 }
 
 /// Waits until a packet has arrived on one of the interfaces.
-pub(crate) async fn any_readable(interfaces: &Interfaces) {
+pub(crate) async fn await_arp_or_nd_packet(interfaces: &Interfaces) {
     poll_fn(|context| {
         let mut ready = false;
         for interface in interfaces

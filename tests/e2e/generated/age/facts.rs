@@ -171,7 +171,7 @@ pub(super) fn of_gossip(lab: &Lab, world: &World) -> Result<Facts, Box<dyn Error
     let directory = read_gossip(lab, world)?;
     let mut facts = Facts::new();
     for number in world.nodes.values() {
-        for (key, value) in &directory.members[&format!("n{number}")].values {
+        for (key, value) in directory.members[&format!("n{number}")].values.iter() {
             let counts = match key.split_once('/') {
                 Some((_, slot)) if slot.parse::<u8>().is_err() => true,
                 Some(("work", _)) => false,

@@ -16,7 +16,7 @@ struct Node {
 
 struct Cluster {
     nodes: Vec<Node>,
-    /// Every message with a multiple of this number is lost.
+    /// The simulated network loses every n-th message, where n is this number.
     loses_each: usize,
     messages: usize,
 }
@@ -62,8 +62,8 @@ impl Cluster {
         let node = &mut self.nodes[index];
         let document = serde_json::from_value(event(name, time(second) + node.ahead));
         let record = Record::read(document.expect("an object")).expect("an event");
-        node.replica.add_own(record);
-        let push = node.replica.next_push();
+        node.replica.add_own_event(record);
+        let push = node.replica.take_next_push_message();
         for to in (0..self.nodes.len()).filter(|to| *to != index) {
             self.deliver(index, to, &push);
         }
@@ -77,14 +77,18 @@ impl Cluster {
         let ahead = self.nodes[from].ahead - self.nodes[to].ahead;
         let node = &mut self.nodes[to];
         let now = time(NOW) + node.ahead;
-        if let Some(answer) = node.replica.receive(address(from), message, ahead, now) {
+        if let Some(answer) = node
+            .replica
+            .handle_message(address(from), message, ahead, now)
+        {
             self.deliver(to, from, &answer);
         }
     }
 
-    /// Lets each node send a request in each round, until none has one. Returns the number of rounds.
+    /// Repeats an exchange in which each running node requests the events that it lacks, until no
+    /// node sends a request. Returns the number of exchanges.
     fn settle(&mut self) -> usize {
-        for round in 0..100 {
+        for exchange in 0..100 {
             let running = (0..self.nodes.len())
                 .filter(|index| self.nodes[*index].is_running)
                 .collect::<Vec<_>>();
@@ -102,14 +106,14 @@ impl Cluster {
                 peers.retain(|peer| peer.address != address(from));
                 let request = self.nodes[from]
                     .replica
-                    .next_request(&peers, from * 7 + round);
+                    .next_catch_up_request(&peers, from * 7 + exchange);
                 if let Some((peer, request)) = request {
                     let to = (0..256).find(|to| address(*to) == peer).expect("a node");
                     self.deliver(from, to, &request);
                 }
             }
             if self.messages == before {
-                return round;
+                return exchange;
             }
         }
         panic!("the nodes don't stop sending");
@@ -136,7 +140,7 @@ fn the_largest_cluster_gets_all_events_despite_losses_and_then_sends_nothing() {
 }
 
 #[test]
-fn a_restarted_node_gets_the_history_of_a_dead_node_and_its_own_in_one_round() {
+fn a_restarted_node_gets_the_history_of_a_dead_node_and_its_own_in_one_exchange() {
     let mut cluster = Cluster::new(3);
     cluster.emit(1, "node.started", 0);
     for second in 1..=300 {
@@ -161,9 +165,9 @@ fn a_node_that_has_missed_a_push_of_every_member_requests_the_events_once() {
         cluster.emit(index, "member.joined", 2);
         let sender = &mut cluster.nodes[index].replica;
         sender.pushed -= 1;
-        let push = sender.next_push();
+        let push = sender.take_next_push_message();
         let late = &mut cluster.nodes[0].replica;
-        let answer = late.receive(address(index), &push, SignedDuration::ZERO, time(NOW));
+        let answer = late.handle_message(address(index), &push, SignedDuration::ZERO, time(NOW));
         requests += usize::from(answer.is_some());
     }
     assert_eq!(requests, 1);
@@ -224,7 +228,7 @@ fn the_events_of_a_peer_are_filtered() {
     ] });
     let mut replica = replica(0, 0);
     let message = push.to_string();
-    replica.receive(
+    replica.handle_message(
         address(1),
         message.as_bytes(),
         SignedDuration::ZERO,
@@ -246,9 +250,9 @@ fn the_events_of_a_peer_are_filtered() {
 #[test]
 fn the_events_of_an_old_daemon_of_version_0_6_0_become_those_of_the_new_one() {
     let mut new = replica(0, 1);
-    new.inherit(&event("node.started", time(1)).to_string());
+    new.add_inherited_events(&event("node.started", time(1)).to_string());
     let mut newer = replica(0, 2);
-    newer.inherit(&new.log.save());
+    newer.add_inherited_events(&new.log.save());
     let record = &stored(&newer)[0];
     assert_eq!((record.node(), record.position()), ("ha0", Some((1, 1))));
 }

@@ -24,7 +24,7 @@ use rustix::net::netlink::NETFILTER;
 use crate::netlink::comparison::Digests;
 use crate::netlink::nf_tables::{Batch, TableName};
 use chinthe_core::Time;
-use chinthe_core::guard::{VipIndex, count_recent};
+use chinthe_core::guard::{VipIndex, record_and_count_recent};
 use chinthe_core::timing::Timing;
 
 use crate::guard::kernel::{InterfaceEvent, Link};
@@ -34,7 +34,7 @@ use crate::netlink::{Reply, request};
 
 pub(crate) use self::table::{FencedVip, Table};
 
-/// The pause before another attempt to install the fence.
+/// The pause before another attempt to install the fence's nftables table.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// If other programs remove the fence `MAX_REMOVALS` times within `REMOVAL_PERIOD`, the guard waits
 /// for `RETRY_INTERVAL` before it installs the fence again.
@@ -44,38 +44,44 @@ const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 /// that one installation covers several new interfaces.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 
-/// The fence of this node. VIPs are given by their index in the guard's list.
+/// The fence of this node: an nftables table that drops the packets of held VIPs when the node
+/// hangs and so stops sending its multicast advertisements. VIPs are given by their index in the
+/// guard's list.
 pub(crate) struct Fence {
     table: Table,
-    /// Why there is no fence, or why a part of it may be missing. `None` if it is complete.
+    /// Why the fence's nftables table is not installed, or why a part of it may be missing. `None`
+    /// if it is complete.
     missing: Option<String>,
-    /// When the guard installs the fence, for the first time or again.
+    /// When the guard next installs the fence's nftables table, for the first time or again.
     install_at: Option<Time>,
     requests: Requests,
     renewer: Renewer,
-    /// The interfaces that the fence is installed on, by index.
+    /// The names of the interfaces whose packets the fence filters, by interface index.
     interfaces: BTreeMap<u32, String>,
-    /// When other programs removed the fence.
+    /// The recent times at which other programs have removed the fence's nftables table.
     removals: Vec<Time>,
-    /// The running query for the VIPs whose fence is open, with the VIPs that it checks.
+    /// The pending query that asks the kernel for which VIPs the fence lets packets pass, with the
+    /// VIPs to check.
     check: Option<(Vec<VipIndex>, PendingReply)>,
     /// The request that installs the fence after another program has removed it.
     restoration: Option<PendingReply>,
     digests: Digests,
-    /// The comparison after lost events. It fails if the table has changed.
+    /// The pending comparison of the fence's table in the kernel with what the guard has written.
+    /// It runs after nftables events were lost, and fails if the table has changed.
     comparison: Option<PendingReply>,
-    /// When the guard last renewed the fence around the held VIPs.
+    /// When the guard last renewed the held VIPs' elements in the fence's nftables set `held`.
     renewed_at: Time,
     /// The last query has found that the fence's table does not exist.
     is_gone: bool,
 }
 
 impl Fence {
-    /// Opens the connection to the kernel. Nothing is changed yet.
+    /// Opens the netlink connection for the fence's nftables table, and schedules its installation.
+    /// Nothing is changed in the kernel yet.
     pub(crate) fn open(timing: Timing, name: TableName, renewer: Renewer, now: Time) -> Self {
         let requests = Requests::start("fence", Some(NETFILTER));
         let unreachable = requests
-            .error()
+            .start_error()
             .map(|error| format!("no connection to nf_tables: {error}"));
         Self {
             table: Table { name, timing },
@@ -98,12 +104,13 @@ impl Fence {
         self.missing.is_none()
     }
 
-    /// Why there is no fence; `None` if there is one.
-    pub(crate) fn missing(&self) -> Option<&str> {
+    /// Why the fence's nftables table is not installed; `None` if it is.
+    pub(crate) fn missing_reason(&self) -> Option<&str> {
         self.missing.as_deref()
     }
 
-    /// When the guard should install the fence, for the first time or again.
+    /// When the guard should install the fence's nftables table, for the first time or again.
+    /// `None` if no installation is scheduled.
     pub(crate) fn install_at(&self) -> Option<Time> {
         self.install_at
     }
@@ -126,27 +133,28 @@ impl Fence {
         }
     }
 
-    /// Replaces the whole fence.
+    /// Writes the fence's whole nftables table for these VIPs and interfaces, and waits for the
+    /// kernel. If the kernel refuses it, another attempt is scheduled.
     pub(crate) async fn install(&mut self, vips: &[FencedVip], links: &[Link], now: Time) {
-        let table = self.prepare_table(vips, links);
-        match self.change(|_| table).await {
+        let table = self.prepare_installation(vips, links);
+        match self.apply_change(|_| table).await {
             Ok(()) => {
                 self.record_digest();
                 self.missing = None;
                 self.install_at = None;
             }
             Err(error) => {
-                self.missing = Some(explain(&error));
+                self.missing = Some(describe_install_error(&error));
                 self.install_at = Some(now + RETRY_INTERVAL);
             }
         }
     }
 
-    /// Replaces the fence after another program has removed it, without waiting: the kernel is
-    /// still busy with that program's changes, and holds would end meanwhile. If the kernel
-    /// refuses, [`install_at`](Self::install_at) is due.
-    pub(crate) fn restore(&mut self, vips: &[FencedVip], links: &[Link]) {
-        let table = self.prepare_table(vips, links);
+    /// Writes the fence's nftables table again after another program has removed it. It doesn't
+    /// wait for the kernel, which is still busy with that program's changes: this node could lose
+    /// its VIPs meanwhile. If the kernel refuses, [`install_at`](Self::install_at) is due.
+    pub(crate) fn reinstall_without_waiting(&mut self, vips: &[FencedVip], links: &[Link]) {
+        let table = self.prepare_installation(vips, links);
         self.restoration = Some(self.requests.send(table.encode()));
         self.record_digest();
     }
@@ -154,17 +162,18 @@ impl Fence {
     fn record_digest(&self) {
         let digests = self.digests.clone();
         let name = self.table.name.clone();
-        self.requests.run(move |kernel| {
-            digests.record(kernel, table::FAMILY, &name);
+        self.requests.run_on_thread(move |kernel| {
+            digests.record_table_hash(kernel, table::FAMILY, &name);
             Ok(())
         });
     }
 
-    /// Starts to compare the fence with the kernel's table, for [`was_removed`](Self::was_removed).
+    /// Starts to compare the fence's table in the kernel with what the guard has written.
+    /// [`should_reinstall_after_removal`](Self::should_reinstall_after_removal) reads the result.
     pub(crate) fn start_comparison(&mut self) {
         let digests = self.digests.clone();
         let name = self.table.name.clone();
-        self.comparison = Some(self.requests.run(move |kernel| {
+        self.comparison = Some(self.requests.run_on_thread(move |kernel| {
             if digests.has_same_rules(kernel, table::FAMILY, &name) {
                 Ok(Reply::default())
             } else {
@@ -173,7 +182,7 @@ impl Fence {
         }));
     }
 
-    fn prepare_table(&mut self, vips: &[FencedVip], links: &[Link]) -> Batch {
+    fn prepare_installation(&mut self, vips: &[FencedVip], links: &[Link]) -> Batch {
         self.check = None;
         self.comparison = None;
         self.restoration = None;
@@ -182,22 +191,25 @@ impl Fence {
             .map(|link| (link.index, link.name.clone()))
             .collect();
         let names: Vec<String> = self.interfaces.values().cloned().collect();
-        self.table.install(vips, &names)
+        self.table.build_installation(vips, &names)
     }
 
-    /// Removes the fence around VIPs that this node does not hold any more. Does not wait for the
-    /// kernel.
-    pub(crate) fn remove_around(&mut self, vips: &[VipIndex]) {
+    /// Stops filtering the packets of VIPs that this node does not hold any more. Does not wait for
+    /// the kernel.
+    pub(crate) fn stop_fencing_vips(&mut self, vips: &[VipIndex]) {
         if let Some((checked, _)) = &mut self.check {
             checked.retain(|checked| !vips.contains(checked));
         }
-        self.requests
-            .send(self.table.release(&numbers(vips)).encode());
+        self.requests.send(
+            self.table
+                .build_removal_from_held_set(&vip_numbers_in_table(vips))
+                .encode(),
+        );
     }
 
-    /// Renews the `held` set for these VIPs if that is due, and starts a query for those whose
-    /// fence is open. Does not wait for the kernel.
-    pub(crate) fn renew_around(&mut self, vips: Vec<VipIndex>, now: Time) {
+    /// Renews these VIPs in the fence's nftables set `held` if that is due, and asks the kernel for
+    /// which of them the fence lets packets pass. Does not wait for the reply.
+    pub(crate) fn renew_and_query_open_vips(&mut self, vips: Vec<VipIndex>, now: Time) {
         if !self.is_installed() || vips.is_empty() || self.check.is_some() {
             return;
         }
@@ -205,31 +217,31 @@ impl Fence {
             self.renewed_at = now;
             let table = self.table.clone();
             let renewer = self.renewer.clone();
-            let held = numbers(&vips);
-            self.requests.run(move |kernel| {
-                if !renewer.renew(kernel, &table.held(), &held) {
-                    request(kernel, &table.renew(&held).encode())?;
+            let held = vip_numbers_in_table(&vips);
+            self.requests.run_on_thread(move |kernel| {
+                if !renewer.renew_set_elements(kernel, &table.held_set(), &held) {
+                    request(kernel, &table.build_held_set_renewal(&held).encode())?;
                 }
                 Ok(())
             });
         }
-        self.check = Some((vips, self.requests.send(self.table.dump_open())));
+        self.check = Some((vips, self.requests.send(self.table.open_vips_request())));
     }
 
-    /// The result of the last check, if the kernel has answered: for which VIPs the fence is open,
-    /// and for which it is closed.
-    pub(crate) fn finished_check(&mut self) -> Vec<(VipIndex, bool)> {
+    /// Takes the result of the last query of the fence: each checked VIP, with whether the fence
+    /// lets its packets pass. Empty until the kernel has replied.
+    pub(crate) fn take_open_states(&mut self) -> Vec<(VipIndex, bool)> {
         let (Some((vips, reply)), None) = (&mut self.check, &self.missing) else {
             return Vec::new();
         };
-        let Some(reply) = reply.take() else {
+        let Some(reply) = reply.take_if_ready() else {
             return Vec::new();
         };
         let vips = std::mem::take(vips);
         self.check = None;
         match reply {
             Ok(open) => {
-                let open: BTreeSet<u32> = table::open_vips(&open).collect();
+                let open: BTreeSet<u32> = table::parse_open_vips(&open).collect();
                 vips.into_iter()
                     .map(|vip| (vip, open.contains(&(vip.0 as u32))))
                     .collect()
@@ -241,40 +253,48 @@ impl Fence {
         }
     }
 
-    pub(crate) fn is_given_up(&self) -> bool {
+    pub(crate) fn is_permanently_off(&self) -> bool {
         self.missing.is_some() && self.install_at.is_none()
     }
 
     /// Removes the fence permanently, and reports `reason` for its absence. If there is no
     /// connection to nftables, that remains the reported reason.
-    pub(crate) async fn give_up(&mut self, reason: String) {
-        if self.requests.error().is_some() {
+    pub(crate) async fn uninstall_permanently(&mut self, reason: String) {
+        if self.requests.start_error().is_some() {
             return;
         }
         // If the removal fails, the fence stops blocking some seconds later, when its `held` set
         // expires.
-        let _ = self.change(Table::remove).await;
+        let _ = self.apply_change(Table::build_removal).await;
         self.missing = Some(reason);
         self.install_at = None;
     }
 
     /// The netlink port id of the fence's socket. nftables events carry it, so the guard can ignore
     /// its own changes.
-    pub(crate) fn port(&self) -> u32 {
-        self.requests.port()
+    pub(crate) fn netlink_port_id(&self) -> u32 {
+        self.requests.netlink_port_id()
     }
 
     /// Whether another program has removed or changed the fence, so that the guard should install
     /// it again now. If that happens too often, this returns false and schedules a later
     /// installation. `is_reported` says that an nftables event has shown such a change.
-    pub(crate) fn was_removed(&mut self, is_reported: bool, now: Time) -> bool {
-        if let Some(reply) = self.restoration.as_mut().and_then(PendingReply::take) {
+    pub(crate) fn should_reinstall_after_removal(&mut self, is_reported: bool, now: Time) -> bool {
+        if let Some(reply) = self
+            .restoration
+            .as_mut()
+            .and_then(PendingReply::take_if_ready)
+        {
             self.restoration = None;
             if reply.is_err() {
                 self.install_at = Some(now);
             }
         }
-        if let Some(result) = self.comparison.as_mut().and_then(PendingReply::take) {
+        if let Some(result) = self
+            .comparison
+            .as_mut()
+            .and_then(PendingReply::take_if_ready)
+        {
             self.comparison = None;
             self.is_gone |= result.is_err();
         }
@@ -282,36 +302,39 @@ impl Fence {
         if !(is_gone || is_reported) || !self.is_installed() {
             return false;
         }
-        if count_recent(&mut self.removals, REMOVAL_PERIOD, now) < MAX_REMOVALS {
+        if record_and_count_recent(&mut self.removals, REMOVAL_PERIOD, now) < MAX_REMOVALS {
             return true;
         }
         // Remove what is left of the table. The other program may have loaded a saved copy of
         // the fence, which would block the VIPs that were held when it was saved.
-        self.requests.send(self.table.remove().encode());
+        self.requests.send(self.table.build_removal().encode());
         let reason = "another program removes the table again and again".into();
         self.missing = Some(reason);
         self.install_at = Some(now + RETRY_INTERVAL);
         false
     }
 
-    /// Makes a change of the table, and waits for the kernel. Fails if another program has removed
-    /// the table.
-    pub(crate) async fn change(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
+    /// Applies the batch that `change` builds to the fence's nftables table, and waits for the
+    /// kernel. Fails if another program has removed the table.
+    pub(crate) async fn apply_change(
+        &self,
+        change: impl FnOnce(&Table) -> Batch,
+    ) -> io::Result<()> {
         self.requests
             .send(change(&self.table).encode())
             .wait()
             .await?
-            .accepted()
+            .into_result()
             .map(drop)
     }
 }
 
 /// Converts indexes of VIPs into the numbers that identify them in the fence's table.
-pub(crate) fn numbers(vips: &[VipIndex]) -> Vec<u32> {
+pub(crate) fn vip_numbers_in_table(vips: &[VipIndex]) -> Vec<u32> {
     vips.iter().map(|vip| vip.0 as u32).collect()
 }
 
-fn explain(error: &io::Error) -> String {
+fn describe_install_error(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(libc::EOPNOTSUPP | libc::ENOENT | libc::EPROTONOSUPPORT | libc::EAFNOSUPPORT) => {
             format!(
