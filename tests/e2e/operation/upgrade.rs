@@ -39,7 +39,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash).long(),
     test_fn!(events_continue_through_two_upgrades).long(),
     test_fn!(a_long_interval_keeps_vip_and_connections).long(),
-    test_fn!(the_previous_release_serves_until_all_its_nodes_are_restarted).long(),
+    test_fn!(a_rolling_upgrade_from_the_previous_release_loses_nothing).long(),
 ];
 
 /// Runs a command of this version on a node. Returns its output, or its error message.
@@ -469,45 +469,67 @@ fn previous_release() -> Option<OsString> {
     previous
 }
 
-/// Follows the steps of the changelog.
-fn the_previous_release_serves_until_all_its_nodes_are_restarted(sandbox: Sandbox) -> Outcome {
+/// A backup goes first. So each version is once the holder beside a backup of the other version.
+fn a_rolling_upgrade_from_the_previous_release_loses_nothing(sandbox: Sandbox) -> Outcome {
     let Some(previous) = previous_release() else {
         return Ok(());
     };
     install(&previous)?;
-    // Without probes, only the unreadable messages show that the VIP may have a holder.
-    let text = DEFAULT_CONFIG.with_options("vip.0", "probe = 'none'");
     let builder = cluster::default_cluster(sandbox).program(INSTALLED);
-    let cluster = Cluster::of(builder.config(ConfigSource::Text(text)))?;
+    let builder = builder.nodes(3).config(ConfigSource::Proxied);
+    let lab = builder.without_daemons().start()?;
+    for node in lab.nodes() {
+        // The sessions reach the limit of this backend, and then go to the other ones.
+        let text = file(node)?
+            .with("vip.0.track.0.weight", 30)
+            .with_options("service.1.backend.0", "max_connections = 2");
+        fs::write(node.config(), text)?;
+        node.start()?;
+    }
+    let cluster = Cluster::watch(lab)?;
     ready(&cluster)?;
-    let ha1 = cluster.node("ha1")?;
-    let ha2 = cluster.node("ha2")?;
     let began = Instant::now();
-    let first_term = term(ha1)?;
+    let first_term = term(cluster.node("ha1")?)?;
     install(CHINTHE)?;
-    let refusal = run(ha1, &["upgrade"]).expect_err("the versions are incompatible");
-    assert!(refusal.contains("systemctl restart chinthe"), "{refusal}");
-    assert_untouched(&cluster, began, first_term)?;
-
-    ha2.terminate()?;
-    ha2.start()?;
-    await_problem(&cluster.lab, "ha2", "peer_refused", &["`ha1`", "version"])?;
-    await_problem(
-        &cluster.lab,
-        "ha2",
-        "vip_without_holder",
-        &["incompatible version"],
-    )?;
-    assert!(cluster::has_vip(ha1.machine()) && !cluster::has_vip(ha2.machine()));
-
-    cluster.moves_to("ha2", |_| ha1.terminate())?;
-    ha1.start()?;
-    cluster.await_home()?;
-    await_none(&cluster.lab, &["ha1", "ha2"])?;
-    cluster.assert_one_answerer();
-
-    install(&previous)?;
-    run(ha1, &["upgrade"]).expect_err("a downgrade is refused, too");
+    let mut sessions = Vec::new();
+    let mut upgraded = Vec::new();
+    for name in ["ha2", "ha1", "ha3"] {
+        sessions.push(cluster.lab.sessions(5)?);
+        upgrade(cluster.node(name)?)?;
+        upgraded.push(name);
+        for node in cluster.lab.nodes() {
+            let is_upgraded = upgraded.contains(&node.name());
+            let program = if is_upgraded {
+                CHINTHE.as_ref()
+            } else {
+                previous.as_os_str()
+            };
+            let output = |command| {
+                let output = node.machine().command(program).arg(command).output().ok()?;
+                let text = String::from_utf8(output.stdout).ok()?;
+                output.status.success().then_some(text)
+            };
+            let what = format!("the status of {} after the upgrade of {name}", node.name());
+            cluster.wait_for(&what, || {
+                output("status").is_some_and(|status| {
+                    status.matches(env!("CARGO_PKG_VERSION")).count() >= upgraded.len()
+                })
+            })?;
+            // A node of the previous version has only its own events.
+            let expected = if is_upgraded { upgraded.len() } else { 0 };
+            let what = format!("the events of {} after the upgrade of {name}", node.name());
+            cluster.wait_for(&what, || {
+                output("events").is_some_and(|events| {
+                    events.contains("member.joined")
+                        && events.matches("node.upgraded").count() == expected
+                })
+            })?;
+        }
+        assert_untouched(&cluster, began, first_term)?;
+    }
+    for sessions in sessions {
+        assert_all_survive(sessions);
+    }
     Ok(())
 }
 
