@@ -8,7 +8,7 @@ use super::arguments::ChangeArguments;
 use super::output::print;
 use crate::doctor;
 use chinthe_config::{self as config, ErrorReport, Failure};
-use chinthe_node::trial::{Forecast, Tolerance, client_cutoff_warnings, judge_forecasts};
+use chinthe_node::trial::{ReloadForecast, Tolerance, client_cutoff_warnings, judge_forecasts};
 use chinthe_report::admin::{self, ReloadScope, Reloaded};
 use chinthe_report::status::{APPLY_COMMAND, Status};
 
@@ -48,7 +48,7 @@ struct FirewallTrial {
     digest: String,
     /// The findings of `doctor`, as lines.
     findings: String,
-    forecast: Forecast,
+    forecast: ReloadForecast,
 }
 
 impl FirewallTrial {
@@ -56,8 +56,8 @@ impl FirewallTrial {
     fn run(file: &Path, before: &Status) -> Option<Self> {
         let (config, _) = config::load(file).ok()?;
         let additions = doctor::examine_additions(file, config.clone(), before).ok()?;
-        let mut forecast = Forecast::default();
-        forecast.add_blocked_services(&config, &additions.blocked);
+        let mut forecast = ReloadForecast::default();
+        forecast.add_services_blocked_by_firewall(&config, &additions.blocked);
         let lines = additions
             .findings
             .iter()

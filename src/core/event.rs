@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::guard::{Reached, Reset, VipOrder, VipReport};
+use crate::guard::{ConnectionsToReset, SpreadCheckResult, VipOrder, VipReport};
 use crate::members::NodeRecord;
 use crate::model::{
-    Advertisement, Advice, BackendId, BackendLoads, Cause, CheckFailure, CheckId, CommandFailure,
-    ConnectionList, Incarnation, LinkState, Mac, MemberId, Message, Override, OverrideTarget,
-    Resignation, ResolvedAddress, ServiceId, Stamp, Time, Transition, Verdict, VerdictChange,
-    VipId,
+    Advertisement, AgentAdvice, BackendId, BackendLoads, Cause, CheckFailure, CheckId,
+    CommandFailure, ConnectionList, Incarnation, LinkState, Mac, MemberId, Message, Override,
+    OverrideStamp, OverrideTarget, Resignation, ResolvedAddress, ServiceId, Time, Transition,
+    Verdict, VerdictChange, VipId,
 };
 use crate::path_checks;
 
@@ -154,7 +154,7 @@ pub enum Input {
     Advised {
         backend: BackendId,
         address: SocketAddr,
-        advice: Advice,
+        advice: AgentAdvice,
         /// Set if the agent check (as in HAProxy) reports the backend's address as down.
         failure: Option<CheckFailure>,
     },
@@ -165,7 +165,10 @@ pub enum Input {
     ConnectionsCounted { vip: VipId, connections: u64 },
     /// The guard has reset the TCP connections of a VIP that `reset` selects, as
     /// [`Output::CountConnections`] has ordered.
-    ResetConfirmed { vip: VipId, reset: Reset },
+    ResetConfirmed {
+        vip: VipId,
+        reset: ConnectionsToReset,
+    },
     /// The guard has listed some of this node's TCP connections. The core sends the list to the
     /// other members, which reset these clients if this node dies.
     ConnectionsListed(ConnectionList),
@@ -180,7 +183,10 @@ pub enum Input {
     RingRefused(bool),
     /// The verdict of the spread check, which tests with datagrams whether the packets that another
     /// node passes on for a VIP reach this node; see [`VipOrder::SetPeer`].
-    Reached { vip: VipId, reached: Reached },
+    Reached {
+        vip: VipId,
+        reached: SpreadCheckResult,
+    },
     /// The guard holds a VIP, and removes its addresses at `until` unless the hold is renewed.
     Held { vip: VipId, until: Time },
     /// The guard has removed a VIP's addresses after [`VipOrder::Release`].
@@ -225,7 +231,7 @@ pub enum Input {
     /// A new result of the path check that has this number in [`Output::CheckPaths`].
     PathChecked {
         number: u64,
-        outcome: path_checks::Outcome,
+        outcome: path_checks::PathCheckOutcome,
     },
     /// The facts about this machine that the path checks need, such as its routes, listeners and
     /// the state of its conntrack table. They arrive about once a second.
@@ -233,7 +239,7 @@ pub enum Input {
     /// The proxy's report about its clients, which can confirm or contradict a failed path check.
     /// It arrives about once a second, and in each round of the control loop while a path check
     /// fails.
-    Clients(path_checks::Clients),
+    Clients(path_checks::ClientActivity),
     /// An operator moves a VIP here from a machine outside the cluster: acquire it although its
     /// address is in use. Ignored if a member holds or claims it.
     Adopt(VipId),
@@ -313,7 +319,7 @@ pub struct MemberGossip {
     pub absent_nodes: Vec<(MemberId, NodeRecord)>,
     /// The stamps of the operator overrides whose backend, VIP or node the member doesn't have: its
     /// [`Core::orphaned_overrides`](crate::Core::orphaned_overrides).
-    pub orphaned_overrides: BTreeSet<Stamp>,
+    pub orphaned_overrides: BTreeSet<OverrideStamp>,
 }
 
 /// The state of the bulk syncs in which nodes send each other their kernel-forwarded connections.
@@ -349,7 +355,10 @@ pub enum Output {
     SharesChanged { vip: VipId },
     /// Count the open connections to the addresses of a VIP, and then reset those that `reset`
     /// selects. [`Input::ConnectionsCounted`] returns the number.
-    CountConnections { vip: VipId, reset: Reset },
+    CountConnections {
+        vip: VipId,
+        reset: ConnectionsToReset,
+    },
     /// Close the connections to the addresses of a draining VIP: those of one service, or with
     /// `None` those of all services.
     CutConnections {
@@ -361,7 +370,7 @@ pub enum Output {
     /// Run exactly these path checks (test connections) from now on. The key is the number that
     /// identifies a check's results. A running check whose number is in the map continues
     /// undisturbed.
-    CheckPaths(BTreeMap<u64, path_checks::Check>),
+    CheckPaths(BTreeMap<u64, path_checks::PlannedPathCheck>),
     /// Let the guard test by ARP or ND whether it reaches this machine on a VIP's network. Another
     /// node reaches it, so it is a useful test of this node's connectivity.
     TryNeighbour { vip: VipId, address: IpAddr },

@@ -19,12 +19,12 @@ const MAX_DOUBLINGS: usize = 4;
 
 /// The watchdog for one process, and for those that replace it.
 #[derive(Debug, Default)]
-pub struct Watch {
+pub struct ForwarderWatchdog {
     silent_since: Time,
     replaced_at: Vec<Time>,
 }
 
-impl Watch {
+impl ForwarderWatchdog {
     /// Restarts the timeout. Call this when the process has started or has sent something, and
     /// after a pause of the daemon, in which it could not have noticed a heartbeat.
     pub fn restart_timeout(&mut self, now: Time) {
@@ -60,7 +60,7 @@ mod tests {
         let hung_at = [0, 10_000, u64::MAX].map(|connections| {
             let at = |second| Time::ZERO + Duration::from_secs(second);
             (0..100).find(|second| {
-                Watch::default().detect_hang(Duration::ZERO, connections, at(*second))
+                ForwarderWatchdog::default().detect_hang(Duration::ZERO, connections, at(*second))
             })
         });
         assert_eq!(hung_at, [Some(4), Some(24), Some(64)]);
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn each_process_that_follows_a_hung_one_gets_twice_the_time() {
-        let mut watch = Watch::default();
+        let mut watch = ForwarderWatchdog::default();
         let replaced = (0..200).filter(|second| {
             let now = Time::ZERO + Duration::from_secs(*second);
             let is_hung = watch.detect_hang(Duration::from_secs(2), 0, now);

@@ -69,16 +69,17 @@ mod control;
 
 pub use self::control::{Core, SavedState, ideal_guard_reply, notify, round, supervisor};
 pub use self::election::Rank;
-pub use self::election::quorum::{ChangeError, KnownLists, Quorum};
+pub use self::election::quorum::{KnownVoterLists, Quorum, VoterChangeError};
 pub use self::event::{Claimant, Input, InputKind, MemberGossip, Output, Transfers};
 pub use self::members::{
-    Absence, Advertising, BLOCKED_INTERVALS, Member, MemberState, Members, Named, NodeRecord,
-    Roster, Views, silence_until_suspect,
+    Absence, BLOCKED_INTERVALS, ConfiguredNode, Member, MemberState, MemberVerdicts,
+    MemberWithVipEntry, Members, NodeRecord, Roster, silence_until_suspect,
 };
 pub use self::model::*;
-pub use self::policy::{Candidacy, Contribution, MoveRefusal, NodeOrder, Shortage};
-pub use self::reload_outlook::Outlook;
+pub use self::policy::{Candidacy, MoveRefusal, PriorityContribution, Shortage, SuccessionOrder};
+pub use self::reload_outlook::ReloadOutlook;
 pub use self::services::{
-    Backend, CheckResult, Endpoint, EndpointState, Health, Pool, PoolTarget, Pools, Reach, Service,
+    Backend, BackendReach, CheckResult, Endpoint, EndpointState, Health, Pool, PoolTarget, Pools,
+    Service,
 };
 pub use self::vip::VipInstance;

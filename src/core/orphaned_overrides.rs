@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::local::NodeState;
 use crate::members::NodeRecord;
-use crate::model::{MemberId, Override, OverrideTarget, Stamp, Time};
+use crate::model::{MemberId, Override, OverrideStamp, OverrideTarget, Time};
 use crate::vip::VipInstance;
 
 /// The least time for which an operator override with an unknown target is kept, unless a reload of
@@ -22,11 +22,11 @@ use crate::vip::VipInstance;
 pub(crate) const ARRIVAL_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Orphans {
-    own: BTreeMap<Stamp, Orphan>,
+pub(crate) struct OrphanedOverrides {
+    own: BTreeMap<OverrideStamp, Orphan>,
     /// For each member, the stamps of the operator overrides whose target it doesn't have, as it
     /// reports them by gossip.
-    pub(crate) reported: BTreeMap<MemberId, BTreeSet<Stamp>>,
+    pub(crate) reported: BTreeMap<MemberId, BTreeSet<OverrideStamp>>,
 }
 
 #[derive(Debug, Clone)]
@@ -39,8 +39,8 @@ struct Orphan {
     kept_by: BTreeSet<MemberId>,
 }
 
-impl Orphans {
-    pub(crate) fn stamps(&self) -> impl Iterator<Item = Stamp> {
+impl OrphanedOverrides {
+    pub(crate) fn stamps(&self) -> impl Iterator<Item = OverrideStamp> {
         self.own.keys().copied()
     }
 

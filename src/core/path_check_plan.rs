@@ -19,10 +19,10 @@ use crate::election::Rank;
 use crate::local::Context;
 use crate::members::Member;
 use crate::model::{
-    Abilities, Cause, Holder, ListenerState, MemberId, PathCheckSettings, PortId, ServiceSettings,
-    Time, VipState,
+    Cause, Holder, ListenerState, MemberId, PathCheckSettings, PortId, PortReachability,
+    ServiceSettings, Time, VipState,
 };
-use crate::path_checks::{Check, Host, OwnRole, Path, Source, VIP_INTERVAL, Way};
+use crate::path_checks::{Host, OwnRole, PathToCheck, PlannedPathCheck, Source, VIP_INTERVAL, Way};
 use crate::services::{Backend, Service};
 use crate::vip::VipInstance;
 
@@ -47,7 +47,7 @@ const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state that is kept from one plan of the path checks to the next.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PathPlan {
+pub(crate) struct PathCheckPlan {
     /// Increases when a path check through a VIP begins to fail on any node. That restarts the
     /// checks of the nodes' own addresses, and discards their results; see [`Way::Node`].
     restart_count: u64,
@@ -65,14 +65,14 @@ pub(crate) struct PathPlan {
     revision: u64,
 }
 
-impl PathPlan {
+impl PathCheckPlan {
     /// Plans the path checks for the present holders. Returns `None` if no new plan is due.
     pub(crate) fn replan_if_due(
         &mut self,
         vips: &[VipInstance],
         revision: u64,
         context: &Context<'_>,
-    ) -> Option<Vec<Check>> {
+    ) -> Option<Vec<PlannedPathCheck>> {
         if revision == self.revision && context.now.since(self.planned_at) < PLAN_INTERVAL {
             return None;
         }
@@ -88,7 +88,7 @@ impl PathPlan {
             .map(|(_, member)| &member.advertisement().abilities);
         let closed_ports = others
             .chain([&paths.abilities])
-            .map(Abilities::count_closed_ports)
+            .map(PortReachability::count_closed_ports)
             .sum();
         if !failures.is_subset(&self.failures) {
             self.restart_count += 1;
@@ -96,13 +96,13 @@ impl PathPlan {
         self.failures = failures;
         self.has_repair = std::mem::replace(&mut self.closed_ports, closed_ports) > closed_ports;
 
-        let planner = Planner {
+        let planner = PathCheckPlanner {
             vips,
             host: &paths.host,
             has_closed_port: closed_ports > 0 || !self.failures.is_empty(),
             context,
         };
-        let in_rings = planner.checks_in_rings();
+        let in_rings = planner.checks_along_packet_passing_rings();
         let to_next_node = planner.checks_to_next_node(self.restart_count, &in_rings);
         let kinds = [
             planner.checks_through_vips(),
@@ -120,13 +120,13 @@ impl PathPlan {
 
 /// Delays path checks, and lengthens their intervals, so that at most [`CHECKS_PER_SECOND`] begin
 /// in the same second.
-fn spread_over_time(checks: Vec<Check>) -> impl Iterator<Item = Check> {
+fn spread_over_time(checks: Vec<PlannedPathCheck>) -> impl Iterator<Item = PlannedPathCheck> {
     let seconds = |count: usize| Duration::from_secs((count / CHECKS_PER_SECOND) as u64);
     let shortest = seconds(checks.len() + CHECKS_PER_SECOND - 1);
     checks
         .into_iter()
         .enumerate()
-        .map(move |(index, check)| Check {
+        .map(move |(index, check)| PlannedPathCheck {
             delay: seconds(index),
             interval: check.interval.max(shortest),
             ..check
@@ -199,7 +199,7 @@ fn settings_of_service<'a>(
         .find(|settings| settings.id == id)
 }
 
-struct Planner<'a> {
+struct PathCheckPlanner<'a> {
     vips: &'a [VipInstance],
     host: &'a Host,
     /// Path checks have found a closed port on some node, at its own address or at a VIP.
@@ -207,11 +207,11 @@ struct Planner<'a> {
     context: &'a Context<'a>,
 }
 
-impl Planner<'_> {
+impl PathCheckPlanner<'_> {
     /// The state of the listener at the port of a path check, such as missing or with a full accept
     /// queue, as the nodes that the check may reach report it. `None` if they report nothing
     /// unusual.
-    fn reported_listener_state(&self, path: &Path) -> Option<ListenerState> {
+    fn reported_listener_state(&self, path: &PathToCheck) -> Option<ListenerState> {
         let Context { now, members, .. } = *self.context;
         let of_member = |member: &Member| {
             member
@@ -243,7 +243,7 @@ impl Planner<'_> {
         state.filter(|state| path.service.is_none() || *state == ListenerState::Full)
     }
 
-    fn checks_through_vips(&self) -> Vec<Check> {
+    fn checks_through_vips(&self) -> Vec<PlannedPathCheck> {
         // While a group moves, the result for some of its VIPs must not count as that of all.
         let mut holders: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for vip in self.vips {
@@ -267,7 +267,7 @@ impl Planner<'_> {
                 .leader
                 .and_then(|id| self.vips.iter().find(|vip| vip.id() == id))
                 .unwrap_or(vip);
-            let Some(holder) = self.hold_to_check(leader) else {
+            let Some(holder) = self.holder_to_check_through_vip(leader) else {
                 continue;
             };
             let is_busy = self
@@ -275,12 +275,13 @@ impl Planner<'_> {
                 .members
                 .get(holder.member)
                 .is_some_and(|holder| holder.advertisement().abilities.is_busy);
-            let is_old_holder = vip.ring().next.is_some() && !is_remote_vip(leader);
+            let is_old_holder = vip.place_in_packet_passing_ring().next.is_some()
+                && !is_vip_absent_from_own_kernel(leader);
             for (service, settings) in path_check_targets([vip], self.context) {
                 let backends = forwarded_backends(service, settings);
                 for address in settings.addresses_to_check_at_vip(&vip.settings().addresses) {
                     let backends = filter_by_ip_version(&backends, address.ip());
-                    let source = if is_remote_vip(vip) {
+                    let source = if is_vip_absent_from_own_kernel(vip) {
                         Some(Source::Any)
                     } else {
                         // This node still has the VIP's address, so the check has to leave through
@@ -293,7 +294,9 @@ impl Planner<'_> {
                         }
                     };
                     let Some(source) = source else { continue };
-                    if !settings.is_forwarded || can_forward(holder.member, service, &backends) {
+                    if !settings.is_forwarded
+                        || member_reaches_forwarded_backend(holder.member, service, &backends)
+                    {
                         let way = Way::Vip {
                             vip: vip.id(),
                             leader: leader.id(),
@@ -304,7 +307,7 @@ impl Planner<'_> {
                         } else {
                             IDLE_INTERVAL
                         };
-                        checks.push(Check {
+                        checks.push(PlannedPathCheck {
                             backends,
                             interval,
                             ..new_path_check(way, service, address, source)
@@ -318,7 +321,7 @@ impl Planner<'_> {
 
     /// The holder of a VIP and its term, if this node has to run path checks through that VIP.
     /// `None` if this node can't, or if other nodes are chosen for it.
-    fn hold_to_check(&self, vip: &VipInstance) -> Option<Holder> {
+    fn holder_to_check_through_vip(&self, vip: &VipInstance) -> Option<Holder> {
         let Context {
             now, members, node, ..
         } = *self.context;
@@ -338,9 +341,10 @@ impl Planner<'_> {
         let advertised = holder.advertised_vip_entry(vip.id())?;
         // A node that still drains the VIP sends its checks to the next node of the ring. So it can
         // check only if that node is the holder.
-        let precedes_holder =
-            !vip.settings().is_all_active && vip.ring().next == Some(advertised.mac);
-        let is_chosen = (is_remote_vip(vip) || precedes_holder) && self.is_chosen_to_check(vip);
+        let precedes_holder = !vip.settings().is_all_active
+            && vip.place_in_packet_passing_ring().next == Some(advertised.mac);
+        let is_chosen =
+            (is_vip_absent_from_own_kernel(vip) || precedes_holder) && self.is_chosen_to_check(vip);
         is_chosen.then_some(Holder {
             member: id,
             term: advertised.term,
@@ -358,7 +362,7 @@ impl Planner<'_> {
             .filter(|other| !other.vip.in_ring);
         let own = vip.candidate.rank(self.context);
         match vip.candidate.ineligibility {
-            None if !vip.has_hidden_addresses() => {
+            None if !vip.has_addresses_hidden_from_arp() => {
                 able.filter(|other| Rank::of_member(other) > own).count() < CHECKING_NODES
             }
             None | Some(_) => able.next().is_none(),
@@ -380,18 +384,21 @@ impl Planner<'_> {
         }
     }
 
-    fn checks_in_rings(&self) -> Vec<Check> {
+    fn checks_along_packet_passing_rings(&self) -> Vec<PlannedPathCheck> {
         let mut checks = Vec::new();
         for vip in self.vips {
             let id = vip.id();
             let is_routed = vip.settings().is_routed;
-            let next = self.next_in_ring(vip).map(|member| Way::Ring {
-                vip: id,
-                member,
-                is_routed,
-            });
-            let is_announced =
-                is_routed && vip.ring().next.is_some() && !vip.serving_nodes().is_empty();
+            let next = self
+                .next_node_in_packet_passing_ring(vip)
+                .map(|member| Way::Ring {
+                    vip: id,
+                    member,
+                    is_routed,
+                });
+            let is_announced = is_routed
+                && vip.place_in_packet_passing_ring().next.is_some()
+                && !vip.serving_nodes().is_empty();
             for way in next
                 .into_iter()
                 .chain(is_announced.then_some(Way::Router { vip: id }))
@@ -420,15 +427,15 @@ impl Planner<'_> {
     /// The member to which this node passes on the packets of a VIP with `active = "all"` or with a
     /// route (the next one in the VIP's ring). This node runs path checks to it through that VIP.
     /// `None` if that member isn't eligible or has another configuration.
-    fn next_in_ring(&self, vip: &VipInstance) -> Option<MemberId> {
+    fn next_node_in_packet_passing_ring(&self, vip: &VipInstance) -> Option<MemberId> {
         // A node that doesn't receive the ring's packets itself doesn't check: the fault is in the
         // network, and it would blame the next node.
         let is_checked = (vip.settings().is_all_active || vip.settings().is_routed)
-            && !vip.misses_spread_packets();
+            && !vip.misses_active_active_packets();
         if !is_checked {
             return None;
         }
-        let next = vip.ring().next?;
+        let next = vip.place_in_packet_passing_ring().next?;
         let mut candidates = self
             .context
             .members
@@ -442,7 +449,11 @@ impl Planner<'_> {
 
     /// The path checks of the own addresses of the next eligible node, in the order of the ids.
     /// Ports that the checks `in_rings` already test on the local network are left out.
-    fn checks_to_next_node(&self, restarts: u64, in_rings: &[Check]) -> Vec<Check> {
+    fn checks_to_next_node(
+        &self,
+        restarts: u64,
+        in_rings: &[PlannedPathCheck],
+    ) -> Vec<PlannedPathCheck> {
         let Some((member, next)) = self.next_member_to_check() else {
             return Vec::new();
         };
@@ -473,7 +484,10 @@ impl Planner<'_> {
             next.advertised_vip_entry(vip.id())
                 .is_some_and(|vip| vip.ineligibility.is_none())
         });
-        let addresses = [Some(next.address()), self.comparable_other_address(next)];
+        let addresses = [
+            Some(next.address()),
+            self.other_ip_version_address_to_check(next),
+        ];
         // Several VIPs can have the same port.
         let mut checks = BTreeMap::new();
         for (service, settings) in path_check_targets(vips, self.context) {
@@ -487,13 +501,14 @@ impl Planner<'_> {
                 )
             }) {
                 let backends = filter_by_ip_version(&backends, address.ip());
-                let is_possible = !settings.is_forwarded || can_forward(member, service, &backends);
+                let is_possible = !settings.is_forwarded
+                    || member_reaches_forwarded_backend(member, service, &backends);
                 let way = Way::Node {
                     member,
                     restart_count: restarts,
                     is_only_at_vip,
                 };
-                let check = Check {
+                let check = PlannedPathCheck {
                     backends,
                     interval,
                     ..new_path_check(way, service, address, Source::Any)
@@ -509,7 +524,7 @@ impl Planner<'_> {
     /// A member's own address of the IP version that the cluster's messages don't use, as a further
     /// destination of path checks. `None` unless all eligible nodes have such an address: a node
     /// without one would have fewer closed ports, and so look better.
-    fn comparable_other_address(&self, member: &Member) -> Option<IpAddr> {
+    fn other_ip_version_address_to_check(&self, member: &Member) -> Option<IpAddr> {
         let address = |member: &Member| member.advertisement().extension.other_address;
         let is_comparable = self.host.other_address.is_some()
             && self
@@ -541,7 +556,7 @@ impl Planner<'_> {
             .filter(|(_, next)| self.context.node.has_same_config(next))
     }
 
-    fn checks_to_backends(&self) -> Vec<Check> {
+    fn checks_to_backends(&self) -> Vec<PlannedPathCheck> {
         let mut checks = Vec::new();
         for (service, settings) in
             services_with_path_checks(self.context).filter(|(_, settings)| settings.is_forwarded)
@@ -562,7 +577,7 @@ impl Planner<'_> {
                         address,
                         Source::Vip(source),
                     );
-                    Check {
+                    PlannedPathCheck {
                         interval: BACKEND_INTERVAL,
                         ..check
                     }
@@ -575,8 +590,10 @@ impl Planner<'_> {
 
 /// Whether this node's own packets to the VIP leave the machine. They do unless its kernel has the
 /// addresses, because the node holds, acquires or still drains the VIP.
-fn is_remote_vip(vip: &VipInstance) -> bool {
-    vip.state() != VipState::Active && !vip.election.is_acquiring() && !vip.has_hidden_addresses()
+fn is_vip_absent_from_own_kernel(vip: &VipInstance) -> bool {
+    vip.state() != VipState::Active
+        && !vip.election.is_acquiring()
+        && !vip.has_addresses_hidden_from_arp()
 }
 
 fn services_with_path_checks<'a>(
@@ -602,7 +619,11 @@ fn path_check_targets<'a>(
 
 /// Whether a member reaches a backend of a service with `forward = "kernel"`. A member that reaches
 /// none refuses all clients and reports that itself, so it needs no path check.
-fn can_forward(member: MemberId, service: Option<&Service>, backends: &[SocketAddr]) -> bool {
+fn member_reaches_forwarded_backend(
+    member: MemberId,
+    service: Option<&Service>,
+    backends: &[SocketAddr],
+) -> bool {
     !backends.is_empty()
         && service.is_some_and(|service| service.has_backend_up_for(member) == Some(true))
 }
@@ -636,13 +657,13 @@ fn new_path_check(
     service: Option<&Service>,
     address: SocketAddr,
     source: Source,
-) -> Check {
-    let path = Path {
+) -> PlannedPathCheck {
+    let path = PathToCheck {
         way,
         service: service.map(Service::id),
         address,
     };
-    Check {
+    PlannedPathCheck {
         path,
         source,
         backends: Vec::new(),

@@ -1,10 +1,10 @@
 //! The decision whether a reload would cause an outage. Each node that is to reload has tested the
-//! new configuration file, and reports an [`Outlook`] for each service and each VIP.
+//! new configuration file, and reports a [`ReloadOutlook`] for each service and each VIP.
 
 /// What a reload of a new configuration file would mean for one service or VIP on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
 #[repr(u8)]
-pub enum Outlook {
+pub enum ReloadOutlook {
     /// With the new configuration, clients of the service or VIP would fail, even if other nodes
     /// could serve them.
     Breaks = b'B',
@@ -18,7 +18,7 @@ pub enum Outlook {
     Serves = b'S',
 }
 
-impl Outlook {
+impl ReloadOutlook {
     /// Whether a service or VIP with these outlooks, one from each node, would no longer be served.
     ///
     /// A node that doesn't take part in the reload has no outlook. It is no replacement for the

@@ -49,7 +49,7 @@ const BURST_PAUSE: Duration = Duration::from_millis(20);
 /// The TCP connections that the other nodes have listed, kept to reset their clients when such a
 /// node dies. They need at most 5 MB for each node.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct WaitingClients {
+pub(crate) struct PeerConnectionLists {
     /// The lists of TCP connections that each member has sent, the oldest first.
     lists: BTreeMap<MemberId, VecDeque<StoredList>>,
     /// When the next burst of SYN-ACKs to the clients of dead nodes may be sent. `None` if no such
@@ -68,7 +68,7 @@ struct StoredList {
     next_attempt_at: Time,
 }
 
-impl WaitingClients {
+impl PeerConnectionLists {
     /// Stores a list of TCP connections that a member has sent. If this node has too many lists of
     /// that member, the oldest one is dropped.
     pub(crate) fn store_connection_list(
@@ -174,7 +174,7 @@ mod tests {
     /// A holder and one peer, whose lists are told apart by their VIPs.
     #[derive(Default)]
     struct Holder {
-        clients: WaitingClients,
+        clients: PeerConnectionLists,
         members: Members,
         incarnation: Incarnation,
         now: Time,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use strum::VariantArray;
 
-use chinthe_core::path_checks::{Clients, Host, Outcome};
+use chinthe_core::path_checks::{ClientActivity, Host, PathCheckOutcome};
 use chinthe_core::{
     CheckFailure, CheckId, Core, FailureKind, Incarnation, Input, InputKind, LinkState,
     MemberGossip, MemberId, Message, Output, OverrideTarget, ResolvedAddress, Time,
@@ -236,12 +236,12 @@ impl Values<'_> {
             Kind::PathChecked => Input::PathChecked {
                 number: self.read()?,
                 outcome: self.pick(&[
-                    Outcome::Works,
-                    Outcome::Lossy,
-                    Outcome::Fails(FailureKind::Timeout),
-                    Outcome::Fails(FailureKind::Refused),
-                    Outcome::NoBackend,
-                    Outcome::Impossible,
+                    PathCheckOutcome::Works,
+                    PathCheckOutcome::Lossy,
+                    PathCheckOutcome::Fails(FailureKind::Timeout),
+                    PathCheckOutcome::Fails(FailureKind::Refused),
+                    PathCheckOutcome::NoBackend,
+                    PathCheckOutcome::Impossible,
                 ])?,
             },
             Kind::Host => Input::Host(Host {
@@ -252,7 +252,7 @@ impl Values<'_> {
                 listeners: self.read()?,
                 other_address: self.read()?,
             }),
-            Kind::Clients => Input::Clients(Clients {
+            Kind::Clients => Input::Clients(ClientActivity {
                 total: self.read()?,
                 served: self.read()?,
                 last_served: [(self.read()?, self.duration()?)].into(),

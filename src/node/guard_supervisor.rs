@@ -12,18 +12,20 @@ use std::time::Duration;
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
-use crate::setup::instance::Instance;
-use crate::upgrade::{Purpose, Sockets};
+use crate::setup::instance::DaemonInstanceNumber;
+use crate::upgrade::{HandoverSockets, SocketPurpose};
 use chinthe_config::{
     ADDRESS_OWNER, Active, Announce, Config, Identity, MAX_ROUTES, Route, Secret, ServedPorts,
     SharedPort, VipAddress,
 };
-use chinthe_core::guard::{GuardVip, Inherited, Part, Report, VipOrder, VipReport};
+use chinthe_core::guard::{
+    GuardVip, InheritedVip, OptionalKernelFeature, Report, VipOrder, VipReport,
+};
 use chinthe_core::supervisor::{Supervisor, SupervisorAction};
 use chinthe_core::timing::Timing;
 use chinthe_core::{Core, Incarnation, Input, Mac, Members, Time, VipId, VipInstance};
 use chinthe_privileged::clock;
-use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Order, SpareOwner};
+use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Order, SpareTableOwner};
 use chinthe_privileged::launcher::{Launcher, Role};
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::{Event, Metrics};
@@ -50,14 +52,14 @@ pub(super) struct GuardSupervisor {
     served_ports: Vec<ServedPorts>,
     spread_ports: Vec<ServedPorts>,
     /// The parts of the guard's setup that the kernel has refused, each with the error.
-    rejected: BTreeMap<Part, String>,
+    rejected: BTreeMap<OptionalKernelFeature, String>,
     /// The error that has prevented the guard process from giving up the privileges that it doesn't
     /// need. `None` if it has reported none.
     unconfined: Option<String>,
     /// The VIP addresses that a reload has removed or moved to another interface. The next guard
     /// process removes them from their old interface.
     former_addresses: BTreeSet<IpAddr>,
-    foreign_addresses: BTreeMap<VipId, ForeignAddress>,
+    foreign_addresses: BTreeMap<VipId, ExternallyAddedAddress>,
     /// This node's open connections at the `local_ports` of each VIP, from the guard's last
     /// [`Report::LocalConnections`].
     pub(super) local_connections: BTreeMap<VipId, u64>,
@@ -75,11 +77,11 @@ pub(super) struct GuardSupervisor {
     has_forwarder: Option<bool>,
     node: Identity,
     pub(super) keyring: Keyring,
-    pub(super) instance: Instance,
+    pub(super) instance: DaemonInstanceNumber,
     /// The netlink socket that owns the guard's spare nftables tables, copies of the rules that
     /// pass a VIP's packets to other nodes. The daemon keeps it open so that those tables outlast a
     /// guard process.
-    spare_owner: Option<SpareOwner>,
+    spare_owner: Option<SpareTableOwner>,
     timing: Timing,
 }
 
@@ -96,7 +98,7 @@ pub(super) struct SavedGuard {
 
 /// The address of a VIP that another program has added to this machine.
 #[derive(Default)]
-struct ForeignAddress {
+struct ExternallyAddedAddress {
     /// The address and its interface, as text for the status.
     location: String,
     /// Whether the status reports that another program has added this VIP address. That is so if
@@ -115,7 +117,7 @@ impl GuardSupervisor {
         keyring: Keyring,
         core: &Core,
         launcher: Arc<Launcher>,
-        instance: Instance,
+        instance: DaemonInstanceNumber,
     ) -> Self {
         Self {
             supervisor: Supervisor::new(core),
@@ -124,7 +126,7 @@ impl GuardSupervisor {
             vips: vip_settings_for_guard(config, interfaces, node),
             routes: configured_vip_routes(config),
             former_routes: BTreeSet::new(),
-            shared_ports: shared_ports(config),
+            shared_ports: configured_shared_ports(config),
             served_ports: config.served_ports(),
             spread_ports: config.spread_ports(),
             unconfined: None,
@@ -140,7 +142,7 @@ impl GuardSupervisor {
             node: node.clone(),
             keyring,
             instance,
-            spare_owner: SpareOwner::open(),
+            spare_owner: SpareTableOwner::open(),
             timing: core.timing(),
         }
     }
@@ -155,7 +157,7 @@ impl GuardSupervisor {
     /// for each VIP, such as this node's lease of the VIP.
     fn start_guard(
         &mut self,
-        inherited: &BTreeMap<VipId, Inherited>,
+        inherited: &BTreeMap<VipId, InheritedVip>,
         core: &mut Core,
     ) -> Result<&mut Guard, GuardError> {
         let vips = self.vips.iter().map(|vip| GuardVip {
@@ -213,7 +215,7 @@ impl GuardSupervisor {
 
     /// Queues an order with the proportions in which the guard process has to spread a VIP's new
     /// connections over the nodes.
-    pub(super) fn queue_connection_shares(&mut self, vip: &VipInstance) {
+    pub(super) fn queue_node_traffic_shares_order(&mut self, vip: &VipInstance) {
         self.queue_order(&Order::SetShares(vip.id(), vip.connection_shares().clone()));
     }
 
@@ -331,7 +333,7 @@ impl GuardSupervisor {
                 self.update_node_mac_addresses(core.members());
                 core.vips()
                     .iter()
-                    .for_each(|vip| self.queue_connection_shares(vip));
+                    .for_each(|vip| self.queue_node_traffic_shares_order(vip));
             }
             Report::Refused { error, hint } => {
                 self.handle_guard_loss(&GuardError::Refused { error, hint })
@@ -382,7 +384,9 @@ impl GuardSupervisor {
             // Don't log a refusal of the ring's or the spreading rules: the daemon has logged the
             // kernel's missing features at its start. The event about the fence names the beacons.
             Report::Rejected(
-                part @ (Part::Ring | Part::Spreading | Part::Beacons),
+                part @ (OptionalKernelFeature::Ring
+                | OptionalKernelFeature::Spreading
+                | OptionalKernelFeature::Beacons),
                 Some(reason),
             ) => {
                 self.rejected.insert(part, reason);
@@ -450,9 +454,9 @@ impl GuardSupervisor {
         let mut is_same = before.len() == self.vips.len() && self.vips.iter().all(is_kept);
         let routes = std::mem::replace(&mut self.routes, configured_vip_routes(config));
         is_same &= routes == self.routes;
-        self.record_former_routes(&routes);
-        is_same &=
-            std::mem::replace(&mut self.shared_ports, shared_ports(config)) == self.shared_ports;
+        self.record_routes_removed_from_config(&routes);
+        is_same &= std::mem::replace(&mut self.shared_ports, configured_shared_ports(config))
+            == self.shared_ports;
         is_same &=
             std::mem::replace(&mut self.spread_ports, config.spread_ports()) == self.spread_ports;
         self.served_ports = config.served_ports();
@@ -462,7 +466,7 @@ impl GuardSupervisor {
         self.supervisor
             .reload(core, !is_same || self.timing != core.timing());
         self.timing = core.timing();
-        self.record_former_addresses(&locations);
+        self.record_addresses_removed_from_config(&locations);
     }
 
     /// Returns the state about the guard process that the new daemon needs in an upgrade.
@@ -479,20 +483,20 @@ impl GuardSupervisor {
     /// configuration no longer has.
     pub(super) fn restore(&mut self, saved: SavedGuard, core: &Core) {
         self.fence_missing = saved.fence_missing;
-        self.record_former_routes(&saved.routes);
-        self.record_former_addresses(&saved.locations);
+        self.record_routes_removed_from_config(&saved.routes);
+        self.record_addresses_removed_from_config(&saved.locations);
         self.supervisor.take_over_after_upgrade(core, clock::now());
     }
 
     /// Adds copies of two sockets to the `sockets` for a new daemon, because they have to stay open
     /// during an upgrade: the one that reserves this daemon's instance number, and the one that
     /// owns the guard's spare nftables tables.
-    pub(super) fn copy_sockets(&self, sockets: &mut Sockets) -> io::Result<()> {
+    pub(super) fn copy_sockets(&self, sockets: &mut HandoverSockets) -> io::Result<()> {
         if let Some(socket) = self.instance.socket() {
-            sockets.add_copy(Purpose::Instance, socket)?;
+            sockets.add_copy(SocketPurpose::Instance, socket)?;
         }
-        if let Some(SpareOwner(socket)) = &self.spare_owner {
-            sockets.add_copy(Purpose::SpareOwner(Role::Guard), socket)?;
+        if let Some(SpareTableOwner(socket)) = &self.spare_owner {
+            sockets.add_copy(SocketPurpose::SpareOwner(Role::Guard), socket)?;
         }
         Ok(())
     }
@@ -500,24 +504,27 @@ impl GuardSupervisor {
     /// In an upgrade, takes over the old daemon's netlink socket that owns the guard's spare
     /// nftables tables. These copies of the guard's rules exist only as long as that socket is
     /// open.
-    pub(super) fn inherit_sockets(&mut self, sockets: &mut Sockets) {
+    pub(super) fn inherit_sockets(&mut self, sockets: &mut HandoverSockets) {
         let inherited = sockets
-            .take(&Purpose::SpareOwner(Role::Guard))
-            .map(SpareOwner);
+            .take(&SocketPurpose::SpareOwner(Role::Guard))
+            .map(SpareTableOwner);
         self.spare_owner = inherited.or(self.spare_owner.take());
     }
 
     /// Records the routes in `before` that the current configuration no longer has, so that the
     /// next guard process removes them from the kernel.
-    fn record_former_routes(&mut self, before: &[(VipId, Route)]) {
+    fn record_routes_removed_from_config(&mut self, before: &[(VipId, Route)]) {
         let former = before.iter().filter(|route| !self.routes.contains(route));
         self.former_routes.extend(former.map(|(_, route)| route));
     }
 
     pub(super) fn problems(&self, core: &Core) -> impl Iterator<Item = Problem> {
-        let refusal = [Part::Ring, Part::Spreading]
-            .iter()
-            .find_map(|part| self.rejected.get(part));
+        let refusal = [
+            OptionalKernelFeature::Ring,
+            OptionalKernelFeature::Spreading,
+        ]
+        .iter()
+        .find_map(|part| self.rejected.get(part));
         let without_draining = core.vips().iter().find(|vip| vip.cannot_drain());
         let no_draining = without_draining.map(|vip| Problem::DrainingUnavailable {
             vip: vip.name().into(),
@@ -526,8 +533,10 @@ impl GuardSupervisor {
         // Report refused rules of the ring only as `DrainingUnavailable`. The same holds for the
         // spreading rules, unless a VIP has `active = "all"` and needs them for its clients.
         let spreads = self.vips.iter().any(|vip| vip.is_all_active);
-        let is_needed =
-            move |part: Part| part != Part::Ring && (spreads || part != Part::Spreading);
+        let is_needed = move |part: OptionalKernelFeature| {
+            part != OptionalKernelFeature::Ring
+                && (spreads || part != OptionalKernelFeature::Spreading)
+        };
         let refused = self
             .rejected
             .iter()
@@ -546,7 +555,7 @@ impl GuardSupervisor {
         refusals.chain(no_draining).chain(unconfined)
     }
 
-    fn record_former_addresses(&mut self, before: &BTreeSet<(IpAddr, String)>) {
+    fn record_addresses_removed_from_config(&mut self, before: &BTreeSet<(IpAddr, String)>) {
         self.former_addresses.extend(
             before
                 .difference(&self.vip_addresses_with_interfaces())
@@ -577,7 +586,7 @@ impl GuardSupervisor {
 
     /// The address and interface of a VIP that another program keeps adding to this machine, or
     /// that the guard could not remove.
-    pub(super) fn foreign_address(&self, vip: VipId) -> Option<&str> {
+    pub(super) fn externally_added_vip_address(&self, vip: VipId) -> Option<&str> {
         self.foreign_addresses.get(&vip)?.location_if_problem()
     }
 
@@ -595,7 +604,7 @@ impl GuardSupervisor {
     }
 }
 
-impl ForeignAddress {
+impl ExternallyAddedAddress {
     fn record_sighting(&mut self, address: &str, interface: &str, removed: bool) {
         self.is_problem = self.found_at.replace(clock::now()).is_some() || !removed;
         self.location = format!("{address} on `{interface}`");
@@ -615,7 +624,7 @@ fn configured_vip_routes(config: &Config) -> Vec<(VipId, Route)> {
         .collect()
 }
 
-fn shared_ports(config: &Config) -> Vec<SharedPort> {
+fn configured_shared_ports(config: &Config) -> Vec<SharedPort> {
     config
         .services
         .iter()
@@ -649,7 +658,7 @@ fn vip_settings_for_guard(
             is_routed: vip.announce == Announce::Route,
             is_all_active: vip.active == Active::All,
             local_ports: vip.local_ports.clone(),
-            inherited: Inherited::default(),
+            inherited: InheritedVip::default(),
         });
     vips.collect()
 }
@@ -693,12 +702,12 @@ mod tests {
 
     #[test]
     fn a_foreign_address_is_a_problem_only_if_it_comes_back_or_stays() {
-        let mut foreign = ForeignAddress::default();
+        let mut foreign = ExternallyAddedAddress::default();
         foreign.record_sighting("10.0.0.1/24", "eth1", true);
         assert_eq!(foreign.location_if_problem(), None);
         foreign.record_sighting("10.0.0.1/24", "eth1", true);
         assert_eq!(foreign.location_if_problem(), Some("10.0.0.1/24 on `eth1`"));
-        foreign = ForeignAddress::default();
+        foreign = ExternallyAddedAddress::default();
         foreign.record_sighting("10.0.0.1/24", "eth1", false);
         assert!(foreign.location_if_problem().is_some());
     }
@@ -793,7 +802,7 @@ mod tests {
             supervisor.handle_report(&Report::Started, &core),
             [Input::GuardRuns(true)]
         );
-        assert!(supervisor.has_addresses_of(vip));
+        assert!(supervisor.guard_has_addresses_of(vip));
         replace(&mut supervisor, &mut core, now);
         let lost = Input::HoldLost {
             vip,
@@ -803,7 +812,7 @@ mod tests {
             supervisor.handle_report(&Report::Started, &core),
             [lost, Input::GuardRuns(true)]
         );
-        assert!(!supervisor.has_addresses_of(vip));
+        assert!(!supervisor.guard_has_addresses_of(vip));
     }
 
     #[test]
@@ -822,13 +831,13 @@ mod tests {
             ),
             []
         );
-        assert!(!supervisor.has_addresses_of(vip));
+        assert!(!supervisor.guard_has_addresses_of(vip));
         let input = Input::Held { vip, until };
         assert_eq!(
             report(&mut supervisor, &core, VipReport::Held { until, term }),
             [input]
         );
-        assert!(supervisor.has_addresses_of(vip));
+        assert!(supervisor.guard_has_addresses_of(vip));
     }
 
     #[test]

@@ -13,18 +13,18 @@ pub use crate::guard::connections::sockets::{
 };
 use crate::guard::firewall::ring;
 pub use crate::netlink::forward_rules::ports_with_foreign_dnat;
-use crate::netlink::nf_tables::{Batch, EGRESS, Family, Operation, TableName, hook_device_list};
+use crate::netlink::nf_tables::{EGRESS, Family, NftBatch, Operation, TableName, hook_device_list};
 use crate::netlink::uapi::NFTA_HOOK_DEVS;
 use crate::netlink::{
-    Attributes, NLM_F_ACK, NLM_F_DUMP, attributes, ip_address, message, octets, open_socket,
-    request,
+    Attributes, NLM_F_ACK, NLM_F_DUMP, attribute_payloads, encode_netfilter_message, ip_address,
+    octets, open_socket, request,
 };
 
 /// Whether the kernel has the nftables egress hook. The fence, the packet filter that silences the
 /// VIPs of a hung node, needs it.
 pub fn has_egress_hook() -> io::Result<bool> {
     kernel_accepts_nftables_table(|name| {
-        let mut table = Batch::rewrite_of_rules(Family::Netdev, name, "");
+        let mut table = NftBatch::rewrite_of_rules(Family::Netdev, name, "");
         let hook = table
             .hook(EGRESS, 0)
             .nested(NFTA_HOOK_DEVS, &hook_device_list([&"lo".to_owned()]));
@@ -43,16 +43,16 @@ pub fn supports_ring_nftables_rules() -> io::Result<bool> {
 /// survive `nft flush ruleset`.
 pub fn supports_nftables_table_owners() -> io::Result<bool> {
     kernel_accepts_nftables_table(|name| {
-        Batch::rewrite_of_rules(Family::Inet, &name.spare_table_name(), "")
+        NftBatch::rewrite_of_rules(Family::Inet, &name.spare_table_name(), "")
     })
 }
 
-fn kernel_accepts_nftables_table(table: fn(&TableName) -> Batch) -> io::Result<bool> {
+fn kernel_accepts_nftables_table(table: fn(&TableName) -> NftBatch) -> io::Result<bool> {
     match dry_run_nftables_table(table) {
         // `EPERM` is ambiguous: in a user namespace, some kernels also return it for a rule that
         // rewrites a packet. So try an empty table, which fails only if the capability is missing.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            dry_run_nftables_table(|name| Batch::rewrite_of_rules(Family::Ipv4, name, ""))
+            dry_run_nftables_table(|name| NftBatch::rewrite_of_rules(Family::Ipv4, name, ""))
                 .map(|()| false)
         }
         result => Ok(result.is_ok()),
@@ -61,7 +61,7 @@ fn kernel_accepts_nftables_table(table: fn(&TableName) -> Batch) -> io::Result<b
 
 /// Tests whether the kernel accepts an nftables table: adds the table, and removes it in the same
 /// transaction.
-fn dry_run_nftables_table(table: fn(&TableName) -> Batch) -> io::Result<()> {
+fn dry_run_nftables_table(table: fn(&TableName) -> NftBatch) -> io::Result<()> {
     let mut batch = table(&TableName::new("chinthe_dry_run"));
     batch.add(Operation::RemoveTable, &Attributes::new());
     request(&open_socket(Some(NETFILTER), 0)?, &batch.encode())?
@@ -77,7 +77,7 @@ pub fn look_up_neighbour_entry(
     /// The length of `struct ndmsg`.
     const HEADER: usize = 12;
     const CLOCK_TICK: std::time::Duration = std::time::Duration::from_millis(10);
-    let dump = message(
+    let dump = encode_netfilter_message(
         libc::RTM_GETNEIGH,
         NLM_F_DUMP,
         0,
@@ -89,7 +89,7 @@ pub fn look_up_neighbour_entry(
         .into_result()
         .ok()?;
     entries.iter().find_map(|entry| {
-        let field = |kind| attributes(entry.get(HEADER..)?, kind).next();
+        let field = |kind| attribute_payloads(entry.get(HEADER..)?, kind).next();
         field(libc::NDA_DST).filter(|address| *address == octets(ip))?;
         let mac = chinthe_core::Mac(field(libc::NDA_LLADDR)?.try_into().ok()?);
         let ticks = u32::from_ne_bytes(*field(libc::NDA_CACHEINFO)?.first_chunk()?);
@@ -113,7 +113,7 @@ pub fn addresses_with_closed_connections(period: Duration) -> io::Result<BTreeSe
     let ask = |family, flags, command, content: &Attributes| {
         request(
             &kernel,
-            &message(family, flags, 0, [command, 1, 0, 0], content),
+            &encode_netfilter_message(family, flags, 0, [command, 1, 0, 0], content),
         )?
         .into_result()
     };
@@ -121,13 +121,14 @@ pub fn addresses_with_closed_connections(period: Duration) -> io::Result<BTreeSe
     let get_family = libc::CTRL_CMD_GETFAMILY as u8;
     let families = ask(libc::GENL_ID_CTRL as u16, NLM_F_ACK, get_family, &name)?;
     let family = families.iter().find_map(|family| {
-        let id = attributes(family.get(HEADER..)?, libc::CTRL_ATTR_FAMILY_ID as u16).next()?;
+        let id =
+            attribute_payloads(family.get(HEADER..)?, libc::CTRL_ATTR_FAMILY_ID as u16).next()?;
         Some(u16::from_ne_bytes(*id.first_chunk()?))
     });
     let family = family.ok_or(io::ErrorKind::Unsupported)?;
     let entries = ask(family, NLM_F_DUMP, GET, &Attributes::new())?;
     let recent = entries.iter().filter_map(|entry| {
-        let field = |kind| attributes(entry.get(HEADER..)?, kind).next();
+        let field = |kind| attribute_payloads(entry.get(HEADER..)?, kind).next();
         let address = |kinds: [u16; 2]| ip_address(kinds.into_iter().find_map(field)?);
         let age = Duration::from_millis(u64::from_ne_bytes(*field(AGE)?.first_chunk()?));
         let local = address(LOCAL)?;

@@ -351,9 +351,9 @@ impl Entry {
 mod tests {
     use super::*;
     use chinthe_core::{
-        Abilities, ConnectionList, Findings, Grant, Incarnation, IndicatorId, IndicatorReport,
-        LastSeen, ListenerState, Listeners, PortId, RequestedAddress, Resignation, TcpConnection,
-        VoteRequest, Voters,
+        ConnectionList, Grant, Incarnation, IndicatorId, IndicatorReport, LastSeen, ListenerState,
+        Listeners, PathCheckFindings, PortId, PortReachability, RequestedAddress, Resignation,
+        TcpConnection, VoteRequest, Voters,
     };
     use proptest::prelude::*;
 
@@ -374,7 +374,7 @@ mod tests {
             leaving: false,
             guard: Incarnation([9; 16]),
             guard_runs: true,
-            abilities: Abilities {
+            abilities: PortReachability {
                 closed_ports: Some([PortId(7)].into()),
                 awaits_check: false,
                 served_ports: [PortId(8)].into(),
@@ -390,7 +390,7 @@ mod tests {
             voters: voters(),
             can_vote: true,
             extension: Extension::default(),
-            findings: Findings {
+            findings: PathCheckFindings {
                 closed_ports: vec![(MemberId(9), None)],
                 failed_checks: vec![(MemberId(9), PortId(8))],
             },

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_core::guard::{self, VipOrder};
-use chinthe_core::path_checks::{Outcome, Way};
+use chinthe_core::path_checks::{PathCheckOutcome, Way};
 use chinthe_core::{Advertisement, Input, MemberId, Message, Output, VipState};
 
 use crate::machine::vip_index;
@@ -153,7 +153,7 @@ impl World {
             broadcast_sequence: None,
             ..advertisement.clone()
         };
-        let may_beacon = daemon.core.confirm_beacon(local);
+        let may_beacon = daemon.core.confirm_beacon_may_be_sent(local);
         if may_beacon {
             self.machines[index]
                 .kernel
@@ -225,9 +225,9 @@ impl World {
                 failed_holders.push(holder.member.0 as usize);
             }
             let outcome = if fails {
-                Outcome::Fails(chinthe_core::FailureKind::Timeout)
+                PathCheckOutcome::Fails(chinthe_core::FailureKind::Timeout)
             } else {
-                Outcome::Works
+                PathCheckOutcome::Works
             };
             if last.replace(outcome) != Some(outcome) {
                 daemon.inputs.push_back(Input::PathChecked {

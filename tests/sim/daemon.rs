@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_core::guard::{self, Report, VipOrder};
-use chinthe_core::path_checks::{Check, Outcome};
-use chinthe_core::round::{Round, RoundStep};
+use chinthe_core::path_checks::{PathCheckOutcome, PlannedPathCheck};
+use chinthe_core::round::{ControlLoopRound, RoundStep};
 use chinthe_core::supervisor::{Supervisor, SupervisorAction};
 use chinthe_core::{Core, Input, Message, Output, Time, VipId, VipState};
 
@@ -29,7 +29,7 @@ pub(crate) struct Daemon {
     pub(crate) incarnation: u64,
     pub(crate) core: Core,
     pub(crate) supervisor: Supervisor,
-    round: Round,
+    round: ControlLoopRound,
     /// The step before which the process has paused.
     pending: Option<RoundStep>,
     /// This round has had one of the [`steps`].
@@ -59,7 +59,7 @@ pub(crate) struct Daemon {
     /// For each VIP: when its last connection ends after this node has lost it.
     pub(crate) connections_until: Vec<Time>,
     /// The running path checks, and their last results.
-    pub(crate) path_checks: BTreeMap<u64, (Check, Option<Outcome>)>,
+    pub(crate) path_checks: BTreeMap<u64, (PlannedPathCheck, Option<PathCheckOutcome>)>,
     /// The state and the claim of each VIP in its last advertisement.
     pub(crate) advertised: Vec<(VipState, bool)>,
     /// One bit for each VIP that it last advertised as active, and since when the bit has this
@@ -77,7 +77,7 @@ impl Daemon {
             incarnation,
             supervisor: Supervisor::new(&core),
             core,
-            round: Round::default(),
+            round: ControlLoopRound::default(),
             pending: None,
             has_had_step: false,
             work: (0, 0),
@@ -407,7 +407,9 @@ impl World {
         let local = self.local(index);
         let machine = &self.machines[index];
         let is_at_rest = |old: &Daemon| {
-            old.core.can_save(local) && old.supervisor.is_guard_up_to_date() && !old.is_stopping
+            old.core.can_save_state_for_upgrade(local)
+                && old.supervisor.is_guard_up_to_date()
+                && !old.is_stopping
         };
         if !machine.daemon_runs() || !machine.daemon.as_ref().is_some_and(is_at_rest) {
             return;
@@ -455,7 +457,7 @@ impl World {
         daemon.supervisor = Supervisor::new(&core);
         daemon.supervisor.take_over_after_upgrade(&core, local);
         daemon.core = core;
-        daemon.round = Round::default();
+        daemon.round = ControlLoopRound::default();
         daemon.guard = None;
         daemon.guard_lost = false;
         (daemon.path_checks, daemon.reports, daemon.orders) = Default::default();

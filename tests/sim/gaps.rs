@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use chinthe_core::ProbeMethod;
-use chinthe_core::timing::claim_time;
+use chinthe_core::timing::claim_duration;
 
 use crate::converged::candidates;
 use crate::faults::Fault;
@@ -67,7 +67,7 @@ impl Row {
                 .max(votes)
                 .max(timing.fence_open_time() + AFTER_REPLY + probes),
             Self::Hang => silence.max(votes).max(timing.max_stale_address_time()),
-            Self::LastingCuts => silence + votes * 2 + claim_time(common.vips),
+            Self::LastingCuts => silence + votes * 2 + claim_duration(common.vips),
         }
     }
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_core::guard::{
-    self, AddressRange, Guard, GuardAction, GuardVip, GuardedVip, InterfaceIndex, Reached, Report,
-    Reset, VipIndex, VipOrder, VipReport,
+    self, AddressRange, ConnectionsToReset, Guard, GuardAction, GuardVip, GuardedVip,
+    InterfaceIndex, Report, SpreadCheckResult, VipIndex, VipOrder, VipReport,
 };
 use chinthe_core::timing::{FENCE_MARGIN, GUARD_HEARTBEAT, Timing};
 use chinthe_core::{LinkState, Mac, Time, VipId};
@@ -136,7 +136,7 @@ impl GuardProcess {
         self.guard
             .vips()
             .get(vip)
-            .map(GuardedVip::ring_position)
+            .map(GuardedVip::place_in_packet_passing_ring)
             .unwrap_or_default()
     }
 
@@ -200,10 +200,12 @@ impl GuardProcess {
     }
 
     fn needed_ring_rules(&self) -> impl Iterator<Item = (bool, bool)> {
-        self.guard
-            .vips()
-            .iter()
-            .map(|vip| (vip.needs_hiding_from_arp(), vip.needs_ring_rules()))
+        self.guard.vips().iter().map(|vip| {
+            (
+                vip.needs_hiding_from_arp(),
+                vip.needs_rules_to_pass_on_packets(),
+            )
+        })
     }
 
     /// Where the addresses of VIPs belong.
@@ -473,7 +475,7 @@ impl World {
                 machine.answered_late_at = now;
             }
             // A guard that is delayed for longer than its rules last can't rely on them.
-            if now.since(process.idle_at) < self.timing.rule_lifetime() * 4 / 5 {
+            if now.since(process.idle_at) < self.timing.firewall_rule_lifetime() * 4 / 5 {
                 let is_ordered = call.decided_at < process.ordered_until[vip];
                 let lacks_fence = process.has_fence && !machine.kernel.has(address, Entry::Fenced);
                 self.invariants
@@ -580,7 +582,7 @@ impl World {
             }
             GuardAction::ResetConnections(vips) => {
                 for (_, address) in process.addresses_of(vips) {
-                    kernel.reset(address, Reset::PROGRAMS);
+                    kernel.reset(address, ConnectionsToReset::PROGRAMS);
                 }
             }
             GuardAction::CountConnections(vip, reset) => {
@@ -731,21 +733,21 @@ impl World {
     }
 
     /// Which datagrams of the spread check come back from `peer`.
-    fn check_spreading(&self, index: usize, peer: Mac) -> Reached {
+    fn check_spreading(&self, index: usize, peer: Mac) -> SpreadCheckResult {
         let other = (0..self.machines.len()).find(|other| mac(*other) == peer);
         // A member advertises no MAC address until its guard has read the interface.
         let Some(other) = other else {
-            return Reached::ByNone;
+            return SpreadCheckResult::ByNone;
         };
         let pair = [&self.machines[index], &self.machines[other]];
         if !pair.iter().all(|machine| machine.is_connected())
             || !self.network.connects(index, other)
         {
-            Reached::ByNone
+            SpreadCheckResult::ByNone
         } else if pair[0].mtu > pair[1].mtu {
-            Reached::BySmall(pair[0].mtu)
+            SpreadCheckResult::BySmall(pair[0].mtu)
         } else {
-            Reached::ByAll
+            SpreadCheckResult::ByAll
         }
     }
 
@@ -769,7 +771,7 @@ impl World {
             kernel.set(
                 address,
                 Entry::Fenced,
-                open_for.map(|_| local + self.timing.rule_lifetime()),
+                open_for.map(|_| local + self.timing.firewall_rule_lifetime()),
                 self.now,
             );
         }
@@ -857,7 +859,7 @@ impl World {
                 kernel.set(
                     *address,
                     Entry::Fenced,
-                    Some(local + self.timing.rule_lifetime()),
+                    Some(local + self.timing.firewall_rule_lifetime()),
                     now,
                 );
             }
@@ -897,7 +899,7 @@ impl World {
             self.machines[index].kernel.set(
                 address,
                 Entry::Hidden,
-                is_hidden.then(|| local + self.timing.rule_lifetime()),
+                is_hidden.then(|| local + self.timing.firewall_rule_lifetime()),
                 self.now,
             );
         }

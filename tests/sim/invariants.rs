@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use chinthe_core::guard::VipOrder;
-use chinthe_core::timing::{GUARD_HEARTBEAT, claim_time};
+use chinthe_core::timing::{GUARD_HEARTBEAT, claim_duration};
 use chinthe_core::{
     AdminState, Backend, Cause, Core, EndpointId, ProbeMethod, Time, Transition, Verdict, VipId,
     VipState,
@@ -429,7 +429,7 @@ fn time_to_effect(world: &World) -> Duration {
     } else {
         Duration::ZERO
     };
-    (silence + claim_time(world.common.vips)) * 11 / 10
+    (silence + claim_duration(world.common.vips)) * 11 / 10
 }
 
 /// The bound of P3: one interval of a backup, and two round trips.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use chinthe_core::guard::VipOrder;
 use chinthe_core::{
-    AdminState, Cause, Input, Output, Override, OverrideTarget, OverrideValue, Placement, Stamp,
-    Transition, Verdict, VipState,
+    AdminState, Cause, Input, Output, Override, OverrideStamp, OverrideTarget, OverrideValue,
+    Placement, Transition, Verdict, VipState,
 };
 
 use crate::converged::{check_announced_takeovers, check_shares, converged};
@@ -60,7 +60,7 @@ fn apply_override(
     target: &OverrideTarget,
     value: OverrideValue,
 ) {
-    let stamp = Stamp {
+    let stamp = OverrideStamp {
         milliseconds: world.wall_clock(0),
         writer: member(0),
     };

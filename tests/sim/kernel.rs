@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use chinthe_core::guard::Reset;
+use chinthe_core::guard::ConnectionsToReset;
 use chinthe_core::timing::Timing;
 use chinthe_core::{Time, VipId};
 
@@ -101,7 +101,7 @@ impl Kernel {
         self.update(vip, now);
     }
 
-    pub(crate) fn reset(&mut self, vip: usize, reset: Reset) {
+    pub(crate) fn reset(&mut self, vip: usize, reset: ConnectionsToReset) {
         let vip = &mut self.vips[vip];
         vip.has_reset_stranded |= reset.stranded && vip.has_address();
         vip.served_by.take_if(|_| reset.other_ports);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use chinthe_core::path_checks::{Clients, Host, Way};
+use chinthe_core::path_checks::{ClientActivity, Host, Way};
 use chinthe_core::{Input, ListenerState, Listeners, OverrideTarget, OverrideValue, PortId};
 
 use crate::converged::converged;
@@ -414,9 +414,9 @@ fn only_a_client_on_the_same_port_outweighs_a_failed_check() {
         let served = [PortId::new(service, (vip_address(0), port).into())].into();
         world.send_input_now(
             0,
-            Input::Clients(Clients {
+            Input::Clients(ClientActivity {
                 served,
-                ..Clients::default()
+                ..ClientActivity::default()
             }),
         );
         assert_eq!(

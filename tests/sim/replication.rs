@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use chinthe_core::{Input, Time, Transfers};
 use chinthe_privileged::forwarding::{
-    Connection, Entry, EntryState, KernelChange, Key, Message, Replica,
+    Connection, ConnectionKey, EntryState, ForwardedEntry, KernelChange, ReplicatedConnections,
+    ReplicationMessage,
 };
 
 use crate::faults::Fault;
@@ -29,7 +30,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The forwarder of one daemon.
 struct Forwarder {
     incarnation: u64,
-    replica: Replica,
+    replica: ReplicatedConnections,
     reported: Option<Transfers>,
 }
 
@@ -39,9 +40,9 @@ struct Cluster {
     epoch: Instant,
     forwarders: Vec<Option<Forwarder>>,
     /// The entries in each machine's kernel.
-    kernels: Vec<BTreeMap<Key, Connection>>,
+    kernels: Vec<BTreeMap<ConnectionKey, Connection>>,
     /// Sender, recipient and content.
-    messages: Vec<(usize, usize, Message)>,
+    messages: Vec<(usize, usize, ReplicationMessage)>,
     /// Lost messages of forwarders, per mille.
     loss: u32,
     /// The clients' connections, and when they began.
@@ -128,7 +129,7 @@ impl Cluster {
             .expect("the holder runs");
         forwarder
             .replica
-            .handle_conntrack_event(&Entry { connection, state }, now);
+            .handle_conntrack_event(&ForwardedEntry { connection, state }, now);
     }
 
     fn step(&mut self) {
@@ -159,7 +160,7 @@ impl Cluster {
         }
     }
 
-    fn run_forwarder(&mut self, node: usize, arrived: &[(usize, usize, Message)]) {
+    fn run_forwarder(&mut self, node: usize, arrived: &[(usize, usize, ReplicationMessage)]) {
         let local = self.world.local(node);
         let stream = self.world.random.next();
         let now = self.epoch + self.world.now.since(Time::ZERO);
@@ -176,13 +177,13 @@ impl Cluster {
         let Forwarder {
             replica, reported, ..
         } = self.forwarders[node].get_or_insert_with(|| {
-            let mut replica = Replica::default();
+            let mut replica = ReplicatedConnections::default();
             replica.set_frontends([FRONTEND].into());
-            let left = kernel.values().map(|connection| Entry {
+            let left = kernel.values().map(|connection| ForwardedEntry {
                 connection: *connection,
                 state: EntryState::Open,
             });
-            replica.handle_dump(&left.collect::<Vec<_>>(), now);
+            replica.handle_dump_and_list_missing(&left.collect::<Vec<_>>(), now);
             Forwarder {
                 incarnation,
                 replica,
@@ -213,7 +214,7 @@ impl Cluster {
                 | KernelChange::Expire(_) => None,
             };
         }
-        for (to, message) in replica.due_messages(now) {
+        for (to, message) in replica.take_due_messages(now) {
             let to = (0..self.world.machines.len())
                 .find(|other| address(*other) == to)
                 .expect("a node");

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use chinthe_core::{AdminState, Input, Override, OverrideTarget, OverrideValue, Stamp};
+use chinthe_core::{AdminState, Input, Override, OverrideStamp, OverrideTarget, OverrideValue};
 
 use crate::converged::converged;
 use crate::faults::Fault;
@@ -93,7 +93,7 @@ fn watch(world: &mut World, owners: &[usize], time: Duration) -> Duration {
 }
 
 fn set_state(world: &mut World, node: usize, state: AdminState, number: u64) {
-    let stamp = Stamp {
+    let stamp = OverrideStamp {
         milliseconds: number,
         writer: member(0),
     };
@@ -208,7 +208,11 @@ fn no_connection_is_reset_while_one_node_does_not_receive_another() {
         watch(&mut world, &all, SECOND * 2);
         assert_eq!(watch(&mut world, &all, SECOND), Duration::ZERO);
         for index in all {
-            assert!(!world.daemon_mut(index).core.vips()[0].ring().is_in_doubt);
+            assert!(
+                !world.daemon_mut(index).core.vips()[0]
+                    .place_in_packet_passing_ring()
+                    .is_in_doubt
+            );
         }
     }
 }
@@ -276,6 +280,9 @@ fn a_node_has_a_share_only_while_packets_of_its_mtu_pass_the_holder() {
         world.machines[2].mtu = mtu;
         world.run_to(world.now + SECOND * 3);
         assert_eq!(serving(&mut world, 0), shares);
-        assert_eq!(world.daemon_mut(2).core.vips()[0].blocked_mtu(), blocked);
+        assert_eq!(
+            world.daemon_mut(2).core.vips()[0].mtu_at_which_test_packets_fail(),
+            blocked
+        );
     }
 }

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use chinthe_core::timing::claim_time;
+use chinthe_core::timing::claim_duration;
 
 use crate::converged::converged;
 use crate::faults::Fault;
@@ -23,7 +23,7 @@ use crate::world::World;
 /// Longer than the silence of a holder, and shorter than the first half of a claim.
 const SHORT_PAUSE: Duration = Duration::from_millis(170);
 /// Longer than a hold, a grant and a claim.
-const LONG_PAUSE: Duration = claim_time(1).saturating_add(Duration::from_millis(100));
+const LONG_PAUSE: Duration = claim_duration(1).saturating_add(Duration::from_millis(100));
 /// How long a cluster may need after the last fault.
 const RECOVERY: Duration = Duration::from_secs(6);
 

@@ -70,16 +70,16 @@ impl World {
         let address = vip_index(id);
         let kernel = &machine.kernel;
         let is_active = vip.state() == VipState::Active;
-        let is_settled = is_active && !vip.ring().is_in_doubt;
+        let is_settled = is_active && !vip.place_in_packet_passing_ring().is_in_doubt;
         let has_share = !is_active && vip.serving_nodes().contains(&member(index));
         let has_moved = !is_active && daemon.core.holder(id, self.local(index)).is_some();
         if guarded.has_hold() != is_active {
             Some(Difference::Hold)
-        } else if guarded.is_hidden != vip.has_hidden_addresses()
-            || vip.has_hidden_addresses() && !kernel.has(address, Entry::LoopbackAddress)
+        } else if guarded.is_hidden != vip.has_addresses_hidden_from_arp()
+            || vip.has_addresses_hidden_from_arp() && !kernel.has(address, Entry::LoopbackAddress)
         {
             Some(Difference::Hidden)
-        } else if guarded.ring_position() != vip.ring() {
+        } else if guarded.place_in_packet_passing_ring() != vip.place_in_packet_passing_ring() {
             Some(Difference::Ring)
         } else if (is_settled || has_share) && kernel.has_stranded_clients(address) {
             Some(Difference::StrandedClients)

@@ -55,7 +55,8 @@ fn a_restart_of_all_nodes_leaves_no_gap_if_each_one_is_ready_before_the_next_one
             stop(&mut world, index);
             world.inject(&Fault::Start(index));
             run_without_gap(&mut world, |world| {
-                core(world, index).is_some_and(|core| core.is_ready() && !core.waits_to_vote())
+                core(world, index)
+                    .is_some_and(|core| core.is_ready() && !core.is_in_voting_delay_after_start())
             });
         }
     }
@@ -70,7 +71,10 @@ fn cluster_with_new_voter() -> World {
     let stop_at = world.now + Duration::from_secs(1);
     run_without_gap(&mut world, |world| world.now >= stop_at);
     stop(&mut world, 2);
-    assert!(core(&world, 1).is_some_and(|core| core.is_ready() && core.waits_to_vote()));
+    assert!(
+        core(&world, 1)
+            .is_some_and(|core| core.is_ready() && core.is_in_voting_delay_after_start())
+    );
     world
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use chinthe_core::guard::{self, GuardVip, Inherited, Report};
+use chinthe_core::guard::{self, GuardVip, InheritedVip, Report};
 use chinthe_core::path_checks::Host;
 use chinthe_core::timing::Timing;
 use chinthe_core::{Core, Input, Message, ProbeMethod, Resignation, Time, VipId, VipInstance};
@@ -460,7 +460,7 @@ impl World {
     }
 
     /// Starts a guard in place of a lost one. It continues with the holds when it is ready.
-    pub(crate) fn start_next_guard(&mut self, index: usize, holds: &BTreeMap<VipId, Inherited>) {
+    pub(crate) fn start_next_guard(&mut self, index: usize, holds: &BTreeMap<VipId, InheritedVip>) {
         self.trace.note(self.now, || {
             format!("n{} starts another guard for {holds:?}", index + 1)
         });
@@ -473,7 +473,7 @@ impl World {
     }
 
     /// The launcher kills an earlier guard that still runs.
-    fn start_guard(&mut self, index: usize, holds: &BTreeMap<VipId, Inherited>, at: Time) {
+    fn start_guard(&mut self, index: usize, holds: &BTreeMap<VipId, InheritedVip>, at: Time) {
         // The copies of the first address only cost the guard time.
         let copies = self.common.addresses - 1;
         let vip = |vip: &VipInstance| GuardVip {

@@ -14,7 +14,7 @@ use strum::VariantArray;
 use chinthe_config::options::{REMOVED, SETTINGS};
 use chinthe_config::{self as config, hex};
 use chinthe_core::{Cause, Incarnation, Time};
-use chinthe_privileged::forwarding::{Connection, ConnectionChange, Message};
+use chinthe_privileged::forwarding::{Connection, ConnectionChange, ReplicationMessage};
 use chinthe_report::status::{ProblemKind, Status};
 use chinthe_report::telemetry::VOCABULARY;
 use chinthe_wire::seal::{Channel, Envelope, Keyring, Opened, Route};
@@ -285,26 +285,27 @@ fn copies_of_connections() -> Vec<String> {
         ConnectionChange::Complete,
     ];
     let messages = [
-        ("start", Message::Start { stream: 300 }),
+        ("start", ReplicationMessage::Start { stream: 300 }),
         (
             "next",
-            Message::Next {
+            ReplicationMessage::Next {
                 stream: 300,
                 number: 2,
             },
         ),
-        ("unknown", Message::Unknown { stream: 300 }),
+        ("unknown", ReplicationMessage::Unknown { stream: 300 }),
         (
             "changes",
-            Message::Changes {
+            ReplicationMessage::Changes {
                 stream: 300,
                 number: 2,
                 changes,
             },
         ),
     ];
-    let encode =
-        |message: &Message| hex(&postcard::to_stdvec(message).expect("postcard has all types"));
+    let encode = |message: &ReplicationMessage| {
+        hex(&postcard::to_stdvec(message).expect("postcard has all types"))
+    };
     messages
         .iter()
         .map(|(name, message)| format!("connections {name} {}", encode(message)))

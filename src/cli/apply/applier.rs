@@ -22,7 +22,7 @@ use crate::doctor;
 use chinthe_config::files::{self, Handle};
 use chinthe_config::identity::ThisHost;
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
-use chinthe_node::trial::{self, Baseline, Forecast, Trial};
+use chinthe_node::trial::{self, Baseline, ConfigTrial, ReloadForecast};
 use chinthe_report::admin::{self, ClientError, ReloadResult, ReloadScope, ServerAddress};
 
 /// A connection without a request for this time counts as lost.
@@ -217,7 +217,7 @@ impl Applier {
         let mut tried = Tried {
             changes: None,
             findings: Vec::new(),
-            forecast: Forecast::default(),
+            forecast: ReloadForecast::default(),
         };
         if let Some(previous) = &mut previous {
             if previous.cluster.secret_file != config.cluster.secret_file {
@@ -229,7 +229,7 @@ impl Applier {
             tried.changes = Some(difference.into_list());
         }
         if let Some((server, baseline)) = server.zip(baseline) {
-            let trial = Trial {
+            let trial = ConfigTrial {
                 config: &config,
                 running: previous.as_ref(),
             };
@@ -239,7 +239,7 @@ impl Applier {
             let additions = doctor::examine_additions(&self.path, config.clone(), &status)?;
             tried
                 .forecast
-                .add_blocked_services(&config, &additions.blocked);
+                .add_services_blocked_by_firewall(&config, &additions.blocked);
             tried.findings = additions.findings.iter().map(ToString::to_string).collect();
         }
         Ok(tried)

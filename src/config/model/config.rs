@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use chinthe_core::path_checks::listening_addresses_at;
-use chinthe_core::{CheckId, Contribution, ServiceId, Tracked, Weight};
+use chinthe_core::{CheckId, PriorityContribution, ServiceId, Tracked, Weight};
 
 use super::admin::Admin;
 use super::checks::{Check, CheckKind};
@@ -120,7 +120,7 @@ impl Config {
                     weight: track.weight,
                     reverse: track.reverse,
                 };
-                weight.contribution_for_file_number(number) != Contribution::Ineligible
+                weight.contribution_for_file_number(number) != PriorityContribution::Ineligible
             })
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::event::{Effects, Output};
 use crate::guard::VipOrder;
-use crate::limits::Limits;
+use crate::limits::ConnectionLimits;
 use crate::local::NodeState;
 use crate::model::timing::HOLD_RENEWAL;
 use crate::model::{
@@ -84,7 +84,7 @@ pub(super) fn may_send_beacon(node: &NodeState, vips: &[VipInstance], now: Time)
 fn may_send_beacon_as_non_holder(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
     node.quorum.is_none()
         && now >= node.fence_closes_at
-        && vips.iter().any(VipInstance::is_in_ring)
+        && vips.iter().any(VipInstance::is_in_packet_passing_ring)
         && !vips.iter().any(VipInstance::holds_or_acquires)
 }
 
@@ -106,7 +106,12 @@ impl Advertiser {
 
     /// Records that a holder's advertisement has just arrived. If this backup's next advertisement
     /// is nearly due, it becomes due now, so that the nodes handle both in one wake-up.
-    pub(super) fn align_with_holder(&mut self, node: &NodeState, vips: &[VipInstance], now: Time) {
+    pub(super) fn align_schedule_with_holder(
+        &mut self,
+        node: &NodeState,
+        vips: &[VipInstance],
+        now: Time,
+    ) {
         self.holder_seen_at = Some(now);
         let nearly_due = now + node.timing.interval * (WAIT_FOR_HOLDER + EARLY_WITH_HOLDER) / 10;
         if self.advertises_right_after_holder(node, vips, now) && self.advertise_at <= nearly_due {
@@ -134,7 +139,7 @@ impl Advertiser {
         &mut self,
         node: &mut NodeState,
         vips: &[VipInstance],
-        limits: &mut Limits,
+        limits: &mut ConnectionLimits,
         now: Time,
         effects: &mut Effects,
     ) {
@@ -166,7 +171,7 @@ impl Advertiser {
     /// copy that keeps the fence open. If the process has paused since the beacon was planned, the
     /// majority's votes can be too short by now, or the fence can have closed. The beacon then
     /// stays due.
-    pub(super) fn confirm_beacon(
+    pub(super) fn confirm_beacon_may_be_sent(
         &mut self,
         node: &mut NodeState,
         vips: &[VipInstance],
@@ -262,7 +267,7 @@ impl Advertiser {
                 backend_loads: node.backend_loads.clone(),
                 newest_generation: node.files.newest_generation(),
                 file_generations: node.files.generations_to_advertise(&node.members, now),
-                unsteady_services: node.results.unsteady_services(),
+                unsteady_services: node.results.services_with_recent_check_failures(),
                 steady_backends: node.services.steady_backends(node.peers(now)),
                 lost_backends: node.services.lost_backends(),
                 only_multicast_from: node

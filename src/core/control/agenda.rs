@@ -25,8 +25,8 @@ const SETTLING_TIME: Duration = LONGEST_SLEEP;
 /// The schedule of when the control loop has to run election and policy for each VIP, so that it
 /// can skip the stable ones. VIPs are given by their position in the configuration.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Agenda {
-    entries: Vec<Entry>,
+pub(super) struct VipDecisionAgenda {
+    entries: Vec<VipDueTimes>,
     /// When a change last made all VIPs due for a decision.
     woken_at: Time,
     /// The earliest `rests_until` of all entries. Before this time no VIP is due for a decision, so
@@ -39,7 +39,7 @@ pub(super) struct Agenda {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Entry {
+struct VipDueTimes {
     woken_at: Time,
     /// The rounds of the control loop make no decision about the VIP until this time.
     rests_until: Time,
@@ -49,7 +49,7 @@ struct Entry {
 
 /// A VIP for which a round of the control loop has just run election and policy, and the times at
 /// which it needs that again.
-pub(super) struct Decided {
+pub(super) struct DecidedVip {
     /// The VIP's position in the configuration.
     pub(super) vip: usize,
     /// Until when the rounds of the control loop may skip the VIP, unless an input concerns it.
@@ -57,10 +57,10 @@ pub(super) struct Decided {
     pub(super) deadline: Option<Time>,
 }
 
-impl Agenda {
+impl VipDecisionAgenda {
     /// Replaces the schedule by one for `vips` VIPs, all of which are due for a decision.
     pub(super) fn reset(&mut self, vips: usize, now: Time) {
-        self.entries = vec![Entry::default(); vips];
+        self.entries = vec![VipDueTimes::default(); vips];
         self.deadline = None;
         self.make_all_vips_due(now);
     }
@@ -95,10 +95,10 @@ impl Agenda {
     /// Schedules the next decision of each VIP that this round of the control loop has decided.
     pub(super) fn schedule_decided_vips(
         &mut self,
-        decided: impl Iterator<Item = Decided>,
+        decided: impl Iterator<Item = DecidedVip>,
         now: Time,
     ) {
-        for Decided {
+        for DecidedVip {
             vip,
             rests_until,
             deadline,

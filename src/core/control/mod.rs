@@ -19,27 +19,28 @@ pub use self::ideal_guard::ideal_guard_reply;
 pub use self::saved::SavedState;
 
 use self::advertise::Advertiser;
-use self::agenda::{Agenda, Decided};
+use self::agenda::{DecidedVip, VipDecisionAgenda};
 use crate::election::quorum::Quorum;
-use crate::election::{self, Election, Outbox};
+use crate::election::{self, Election, ResignationOutbox};
 use crate::event::{Effects, Input, Output};
-use crate::guard::{GuardVip, Inherited, VipOrder};
-use crate::limits::{LimitUse, Limits};
+use crate::guard::{GuardVip, InheritedVip, VipOrder};
+use crate::limits::{ConnectionLimits, LimitUse};
 use crate::local::{Context, IndicatorStreak, NodeState};
 use crate::members::{Member, MemberState, Members, Roster};
 use crate::model::timing::Timing;
 use crate::model::{
     AdminState, Advertisement, BackendId, BackendShares, Cause, CheckId, CommandFailure, Holder,
-    Indicator, LinkState, Mac, MemberId, Message, OverrideTarget, Overrides, Placement, Reason,
-    ServiceId, Settings, Stamp, Time, Tracked, Verdict, VipAdvertisement, VipId, VipState, hash,
+    Indicator, LinkState, Mac, MemberId, Message, OverrideStamp, OverrideTarget, Overrides,
+    Placement, Reason, ServiceId, Settings, Time, Tracked, Verdict, VipAdvertisement, VipId,
+    VipState, splitmix64,
 };
-use crate::orphaned_overrides::{self, ARRIVAL_DELAY, Orphans};
-use crate::path_check_plan::{self, PathPlan};
+use crate::orphaned_overrides::{self, ARRIVAL_DELAY, OrphanedOverrides};
+use crate::path_check_plan::{self, PathCheckPlan};
 use crate::path_checks;
-use crate::policy::{self, Contribution, NodeOrder, VipIndicators, group, placement};
-use crate::services::{Backend, CheckResult, CheckRun, Health, Pool, Pools, Reach, Service};
+use crate::policy::{self, PriorityContribution, SuccessionOrder, VipIndicators, group, placement};
+use crate::services::{Backend, BackendReach, CheckResult, CheckRun, Health, Pool, Pools, Service};
 use crate::vip::VipInstance;
-use crate::waiting_clients::WaitingClients;
+use crate::waiting_clients::PeerConnectionLists;
 
 /// All state and decisions of one node. The driver (the daemon's control loop, which does all I/O)
 /// records inputs, calls [`decide`](Self::decide), and carries out the outputs.
@@ -56,9 +57,9 @@ pub struct Core {
     /// When the operator overrides (drain, maint, move) have to be applied next: at once after a
     /// change, or when one of them expires.
     apply_overrides_at: Option<Time>,
-    orphans: Orphans,
+    orphans: OrphanedOverrides,
     advertiser: Advertiser,
-    outbox: Outbox,
+    outbox: ResignationOutbox,
     /// The members that get a unicast advertisement after the next decision, for example as the
     /// reply to a query.
     awaiting_reply: BTreeSet<MemberId>,
@@ -68,10 +69,10 @@ pub struct Core {
     /// A VIP was removed or its addresses have changed, so the supervisor has to start a new guard.
     needs_new_guard: bool,
     decided_at: Time,
-    agenda: Agenda,
-    path_plan: PathPlan,
-    waiting_clients: WaitingClients,
-    limits: Limits,
+    agenda: VipDecisionAgenda,
+    path_plan: PathCheckPlan,
+    waiting_clients: PeerConnectionLists,
+    limits: ConnectionLimits,
     effects: Effects,
 }
 
@@ -79,7 +80,7 @@ impl Core {
     /// The state of a node that has just started.
     pub fn new(settings: Settings, now: Time) -> Self {
         let (node, vips) = NodeState::new(settings, now);
-        let mut agenda = Agenda::default();
+        let mut agenda = VipDecisionAgenda::default();
         agenda.reset(vips.len(), now);
         let mut core = Self {
             vip_positions: vips.iter().map(|vip| vip.id).zip(0..).collect(),
@@ -89,27 +90,27 @@ impl Core {
                 .collect(),
             removed_term: 0,
             apply_overrides_at: None,
-            orphans: Orphans::default(),
+            orphans: OrphanedOverrides::default(),
             advertiser: Advertiser::new(node.timing.interval, now),
-            outbox: Outbox::default(),
+            outbox: ResignationOutbox::default(),
             awaiting_reply: BTreeSet::new(),
             has_news: false,
             needs_new_guard: false,
             decided_at: now,
             agenda,
-            path_plan: PathPlan::default(),
-            waiting_clients: WaitingClients::default(),
-            limits: Limits::new(),
+            path_plan: PathCheckPlan::default(),
+            waiting_clients: PeerConnectionLists::default(),
+            limits: ConnectionLimits::new(),
             effects: Effects::default(),
             node,
         };
-        core.assign_indicators(now);
+        core.derive_vip_indicators_from_settings(now);
         core
     }
 
     /// Derives from the configuration the indicators of each VIP: the things that each node
     /// measures about itself to compare it with the others, such as gateway, services and ports.
-    fn assign_indicators(&mut self, now: Time) {
+    fn derive_vip_indicators_from_settings(&mut self, now: Time) {
         let settings = || self.vips.iter().map(VipInstance::settings);
         let groups = VipIndicators::by_group(settings(), &self.node.settings.services);
         let faults = groups
@@ -127,7 +128,7 @@ impl Core {
     }
 
     /// Applies new settings. The node's identity and `cluster.quorum` have to be the same, and a
-    /// changed list of voters has to pass [`check_change`](crate::KnownLists::check_change).
+    /// changed list of voters has to pass [`check_change`](crate::KnownVoterLists::check_change).
     ///
     /// VIPs keep their state, term and hold. The driver removes the addresses of VIPs that are
     /// gone. Services, backends and checks keep their state by id. New priorities, weights and
@@ -151,9 +152,9 @@ impl Core {
             self.node.members.forget_resignations(removed.id());
             self.needs_new_guard = true;
         }
-        self.assign_indicators(now);
+        self.derive_vip_indicators_from_settings(now);
         self.retire_votes_of_removed_addresses();
-        self.limits.schedule_rebuild();
+        self.limits.schedule_rebuild_of_accounts();
         self.orphans.refresh(&self.node, &self.vips, now);
         // Apply the overrides again: some may name backends or VIPs that this reload has added.
         self.apply_overrides_at = Some(Time::ZERO);
@@ -198,7 +199,7 @@ impl Core {
             } => {
                 self.receive_message(from, address, incarnation, message, now - age, now);
             }
-            Input::OtherVersion => node.record_other_version(now),
+            Input::OtherVersion => node.record_message_of_incompatible_version(now),
             Input::Contact(address) => node.roster.record_possible_node_at(address, now),
             Input::SeedResolved { host, addresses } => {
                 node.roster.record_seed_dns_result(&host, &addresses)
@@ -273,7 +274,7 @@ impl Core {
                 vip.resets.record_addresses_were_missing()
             }),
             Input::NotDraining { vip } => {
-                self.with_vip(vip, now, VipInstance::record_hiding_refused)
+                self.with_vip(vip, now, VipInstance::record_arp_hiding_refused)
             }
             Input::RingRefused(is_refused) => {
                 for vip in &mut self.vips {
@@ -334,7 +335,7 @@ impl Core {
                     for vip in &mut self.vips {
                         vip.resets.make_next_order_due();
                         // The repeated order makes a new guard renew hidden addresses at once.
-                        if vip.has_hidden_addresses() {
+                        if vip.has_addresses_hidden_from_arp() {
                             effects
                                 .push(Output::Order(vip.id(), VipOrder::Release { drain: true }));
                         }
@@ -357,7 +358,7 @@ impl Core {
             | Input::HealthViews { .. }
             | Input::Listening { .. }
             | Input::CommandChecked { .. }
-            | Input::FileChecked { .. } => self.record_health(input, now),
+            | Input::FileChecked { .. } => self.record_health_input(input, now),
 
             Input::Override { target, entry } => {
                 if node.overrides.insert_if_newer(target, entry) == Ok(true) {
@@ -382,7 +383,7 @@ impl Core {
     }
 
     /// Records an input about a service, a backend or a `[[check]]`.
-    fn record_health(&mut self, input: Input, now: Time) {
+    fn record_health_input(&mut self, input: Input, now: Time) {
         let Self { node, effects, .. } = self;
         match input {
             Input::Resolved {
@@ -572,13 +573,13 @@ impl Core {
         }
         let deadlines = [
             self.agenda.deadline(),
-            self.node.next_shared_deadline(self.decided_at),
+            self.node.next_deadline_for_all_vips(self.decided_at),
             self.outbox.deadline(),
             self.node.readiness.deadline(),
             self.apply_overrides_at,
             self.waiting_clients.deadline,
             self.limits.deadline(),
-            self.node.services.slow_start_deadline(),
+            self.node.services.next_slow_start_step_at(),
             self.quorum().and_then(|quorum| quorum.request_due_at(now)),
         ];
         deadlines
@@ -598,7 +599,7 @@ impl Core {
         let previous = std::mem::replace(&mut self.decided_at, now);
         self.effects.wakes_all_vips |= self
             .node
-            .next_shared_deadline(previous)
+            .next_deadline_for_all_vips(previous)
             .is_some_and(|at| now >= at);
         if self.node.update_roster(now, &mut self.effects) {
             self.orphans
@@ -638,16 +639,18 @@ impl Core {
             &mut self.effects,
         );
         self.send_requested_advertisements(now);
-        self.reset_waiting_clients(now);
+        self.reset_clients_of_dead_nodes(now);
     }
 
     /// Orders the guard to provoke TCP resets for the clients of dead nodes, at the VIPs that this
     /// node holds. A VIP is skipped while its ring (the nodes that pass its packets on) may be
     /// incomplete, because the kernel then drops the clients' replies instead of resetting them.
-    fn reset_waiting_clients(&mut self, now: Time) {
+    fn reset_clients_of_dead_nodes(&mut self, now: Time) {
         let resets = |id| {
             let vip = self.vip_positions.get(&id).map(|at| &self.vips[*at]);
-            vip.is_some_and(|vip| vip.is_holding() && !vip.ring().is_in_doubt)
+            vip.is_some_and(|vip| {
+                vip.is_holding() && !vip.place_in_packet_passing_ring().is_in_doubt
+            })
         };
         for list in self
             .waiting_clients
@@ -713,7 +716,7 @@ impl Core {
                 .vips
                 .iter()
                 .filter(is_spread)
-                .map(|vip| placement::Spread {
+                .map(|vip| placement::VipToRebalance {
                     candidate: &vip.candidate,
                     election: &vip.election,
                 });
@@ -736,7 +739,7 @@ impl Core {
             }
         }
         let context = self.node.context(now);
-        let decided = due.into_iter().map(|at| Decided {
+        let decided = due.into_iter().map(|at| DecidedVip {
             vip: at,
             rests_until: self.vips[at].may_skip_updates_until(&context),
             deadline: self.vips[at].deadline(&context),
@@ -793,7 +796,7 @@ impl Core {
         services.apply_overrides(overrides, now, &mut self.effects);
         let backends = services.list.iter().flat_map(Service::backends);
         let drained = backends.filter(|backend| backend.admin_state() != AdminState::Ready);
-        let sum = drained.fold(0, |sum, backend| sum ^ hash(backend.id().0));
+        let sum = drained.fold(0, |sum, backend| sum ^ splitmix64(backend.id().0));
         self.effects.advertise_now |= std::mem::replace(drained_backends, sum) != sum;
         let context = self.node.context(now);
         for index in 0..self.vips.len() {
@@ -805,7 +808,7 @@ impl Core {
             let stamp = self.node.overrides.latest_move_stamp(name);
             self.vips[index]
                 .candidate
-                .record_move(destination, stamp, &context);
+                .record_operator_move(destination, stamp, &context);
         }
     }
 
@@ -813,7 +816,7 @@ impl Core {
         &mut self,
         vip: VipId,
         now: Time,
-        step: impl FnOnce(&mut Election, &election::Situation<'_>),
+        step: impl FnOnce(&mut Election, &election::ElectionSituation<'_>),
     ) {
         self.with_vip(vip, now, |vip, context| {
             vip.run_election_step(context, step)
@@ -908,15 +911,15 @@ impl Core {
 
     /// Whether a VIP has just begun to drain, and its connections are not counted yet. A status
     /// should wait for that number. This is true for some milliseconds, and 300 ms at most.
-    pub fn awaits_first_connection_count(&self, now: Time) -> bool {
+    pub fn awaits_count_of_draining_connections(&self, now: Time) -> bool {
         self.vips
             .iter()
-            .any(|vip| vip.awaits_first_connection_count(now))
+            .any(|vip| vip.awaits_count_of_draining_connections(now))
     }
 
     /// Whether this node needs a majority, and doesn't vote yet because it has just started (R14 of
     /// `PROTOCOL.md`). Meanwhile it can hold a VIP with the votes of the others.
-    pub fn waits_to_vote(&self) -> bool {
+    pub fn is_in_voting_delay_after_start(&self) -> bool {
         self.quorum().is_some() && !self.node.can_vote
     }
 
@@ -938,9 +941,9 @@ impl Core {
     /// Returns whether the advertisement that leaves now also goes out as a beacon. A beacon is a
     /// multicast copy that keeps the fence (the packet filter that silences a hung node's VIPs)
     /// open. Call this right before sending, because a process pause can void a planned beacon.
-    pub fn confirm_beacon(&mut self, now: Time) -> bool {
+    pub fn confirm_beacon_may_be_sent(&mut self, now: Time) -> bool {
         self.advertiser
-            .confirm_beacon(&mut self.node, &self.vips, now)
+            .confirm_beacon_may_be_sent(&mut self.node, &self.vips, now)
     }
 
     /// The node that holds a VIP, which can be this one. `None` if no holder is known, or the last
@@ -961,9 +964,9 @@ impl Core {
     }
 
     /// Whether this node would take a VIP over, but another machine still answers for the address.
-    pub fn is_address_answered(&self, vip: VipId) -> bool {
+    pub fn is_address_answered_by_other_host(&self, vip: VipId) -> bool {
         self.vip(vip)
-            .is_some_and(|vip| vip.election.is_address_answered())
+            .is_some_and(|vip| vip.election.is_address_answered_by_other_host())
     }
 
     /// Whether the `notify` commands of a VIP should run again: this node holds the VIP, other
@@ -982,7 +985,7 @@ impl Core {
     /// The addresses of a VIP's `local_ports` at which no local program has listened for some
     /// seconds. Empty unless this node holds the VIP and no other node has a path check verdict on
     /// it, because such a verdict would already show the fault.
-    pub fn unchecked_missing_listeners(&self, vip: &VipInstance) -> Vec<SocketAddr> {
+    pub fn missing_listeners_no_peer_checks(&self, vip: &VipInstance) -> Vec<SocketAddr> {
         let Some(leader) = self.vip(vip.settings().group_leader_or_self()) else {
             return Vec::new();
         };
@@ -1005,7 +1008,7 @@ impl Core {
 
     /// This node's path checks (test connections to VIPs, other nodes and backends), with their
     /// latest results.
-    pub fn path_checks(&self) -> &path_checks::Paths {
+    pub fn path_checks(&self) -> &path_checks::PathCheckResults {
         &self.node.paths
     }
 
@@ -1072,7 +1075,12 @@ impl Core {
     /// The faults that count against `node` as a holder of a VIP: the indicators (gateway, service,
     /// listener, port and so on) that fail there. Only those that this node's configuration has for
     /// the VIP are listed.
-    pub fn faults(&self, vip: VipId, node: MemberId, now: Time) -> Vec<Indicator> {
+    pub fn failing_indicators_of_node(
+        &self,
+        vip: VipId,
+        node: MemberId,
+        now: Time,
+    ) -> Vec<Indicator> {
         let context = self.node.context(now);
         let fails = |id| match self.members().get(node) {
             Some(member) => {
@@ -1103,11 +1111,11 @@ impl Core {
 
     /// Whether the path checks (test connections) of other nodes suggest that clients can't reach a
     /// port of this node, for example because of its firewall.
-    pub fn seems_unreachable(&self) -> bool {
+    pub fn seems_unreachable_for_clients(&self) -> bool {
         let paths = &self.node.paths;
         let has_closed_port = paths.abilities.count_closed_ports() > 0;
         self.vips.iter().any(|vip| {
-            let mut failed = vip.own_failures().iter();
+            let mut failed = vip.failures_that_peers_lack().iter();
             vip.candidate.path.fails_path_checks()
                 || !vip.serving_nodes().is_empty()
                     && paths.needs_served_ports_report()
@@ -1124,7 +1132,11 @@ impl Core {
 
     /// What a tracked service or check contributes to this node's priority or eligibility for a
     /// VIP. `None` if the VIP doesn't track it.
-    pub fn tracked_contribution(&self, vip: VipId, tracked: Tracked) -> Option<Contribution> {
+    pub fn tracked_contribution(
+        &self,
+        vip: VipId,
+        tracked: Tracked,
+    ) -> Option<PriorityContribution> {
         let track = &self.vip(vip)?.settings().track;
         let (_, weight) = track.iter().find(|(known, _)| *known == tracked)?;
         Some(policy::current_contribution(
@@ -1136,17 +1148,17 @@ impl Core {
 
     /// How many of a service's backends count, and how many of them `node` has lost although
     /// another node reaches them. `node` can be this node or a member.
-    pub fn backend_reach(&self, service: &Service, node: MemberId, now: Time) -> Reach {
+    pub fn backend_reach(&self, service: &Service, node: MemberId, now: Time) -> BackendReach {
         if node == self.node.settings.me {
             return service.backend_reach();
         }
         service.backend_reach_of(node, self.node.peers(now))
     }
 
-    /// The running nodes that have [lost](Backend::is_lost) a backend: their checks of it keep
-    /// failing while another node reaches it. `position` is the backend's index in `service`. This
-    /// node can be one of them.
-    pub fn nodes_that_lost_backend(
+    /// The running nodes that have [lost](Backend::is_down_here_but_up_on_peer) a backend: their
+    /// checks of it keep failing while another node reaches it. `position` is the backend's index
+    /// in `service`. This node can be one of them.
+    pub fn nodes_cut_off_from_backend(
         &self,
         service: &Service,
         position: usize,
@@ -1158,7 +1170,7 @@ impl Core {
             .filter(|id| peers.has_member_lost_backend(*id, service, position))
             .collect();
         let own = service.backends().get(position);
-        if own.is_some_and(Backend::is_lost) {
+        if own.is_some_and(Backend::is_down_here_but_up_on_peer) {
             nodes.push(self.node.settings.me);
         }
         nodes
@@ -1166,7 +1178,7 @@ impl Core {
 
     /// A snapshot that ranks the running nodes for each VIP, by their advertisements. It shows
     /// which node could take a VIP over, and whether an operator's move is possible.
-    pub fn node_order(&self, now: Time) -> NodeOrder<'_> {
+    pub fn node_order(&self, now: Time) -> SuccessionOrder<'_> {
         let mut own = self
             .advertiser
             .current_advertisement(&self.node, &self.vips, now);
@@ -1181,7 +1193,7 @@ impl Core {
             .iter()
             .map(|(id, member)| (id, member.address()));
         let addresses = addresses.chain([(self.node.settings.me, self.node.settings.address)]);
-        NodeOrder::new(
+        SuccessionOrder::new(
             nodes,
             addresses.collect(),
             self.vips.iter().map(VipInstance::settings),
@@ -1253,7 +1265,7 @@ impl Core {
                 id: vip.id.id_for_added_addresses(),
                 addresses: added.to_vec(),
                 subnets: subnets.collect(),
-                inherited: Inherited::default(),
+                inherited: InheritedVip::default(),
                 ..vip.clone()
             });
         }
@@ -1331,7 +1343,7 @@ impl Core {
 
     /// The stamps (unique ids) of the operator overrides in force whose backend, VIP or node is
     /// unknown to this node. An override ends when that is so on all running nodes.
-    pub fn orphaned_overrides(&self) -> BTreeSet<Stamp> {
+    pub fn orphaned_overrides(&self) -> BTreeSet<OverrideStamp> {
         self.orphans.stamps().collect()
     }
 

@@ -38,11 +38,11 @@ const LONGEST_START: Duration = Duration::from_secs(10);
 /// The state of the `notify` commands of each VIP that has any: whether they are running, and when
 /// they have to run again.
 #[derive(Debug, Default)]
-pub struct Schedule(BTreeMap<VipId, Runs>);
+pub struct NotifySchedule(BTreeMap<VipId, VipNotifyRuns>);
 
 /// A run of a VIP's `notify` commands that is due although the VIP's state has not changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Repetition {
+pub struct NotifyRepetition {
     /// The arguments for the `notify` commands: a transition of the VIP from its present state to
     /// the same state.
     pub transition: Transition,
@@ -52,7 +52,7 @@ pub struct Repetition {
 }
 
 #[derive(Debug, Default)]
-struct Runs {
+struct VipNotifyRuns {
     /// The time of the VIP's transition whose `notify` commands still run. `None` if none run.
     running: Option<Time>,
     /// The cause of the transition that was passed to the latest run of the `notify` commands.
@@ -83,7 +83,7 @@ impl Retry {
     }
 }
 
-impl Schedule {
+impl NotifySchedule {
     /// Records that the `notify` commands for a VIP's transition have begun. That cancels all
     /// planned repetitions for the VIP.
     pub fn record_transition(&mut self, transition: &Transition) {
@@ -96,11 +96,11 @@ impl Schedule {
         } = *transition;
         self.0.insert(
             vip,
-            Runs {
+            VipNotifyRuns {
                 running: Some(at),
                 cause: Some(cause),
                 term,
-                ..Runs::default()
+                ..VipNotifyRuns::default()
             },
         );
     }
@@ -108,7 +108,7 @@ impl Schedule {
     /// Records that the `notify` commands for a transition have ended, and schedules a retry if
     /// they have failed. Returns `false`, and changes nothing, if a later run has replaced them.
     pub fn record_result(&mut self, transition: &Transition, has_failed: bool, now: Time) -> bool {
-        let is_latest = |runs: &&mut Runs| {
+        let is_latest = |runs: &&mut VipNotifyRuns| {
             (runs.running, runs.cause) == (Some(transition.at), Some(transition.cause))
         };
         let Some(runs) = self.0.get_mut(&transition.vip).filter(is_latest) else {
@@ -154,7 +154,7 @@ impl Schedule {
     /// The VIPs whose `notify` commands still have to run, each with the cause for that run. An
     /// upgrade passes them to the new daemon.
     pub fn pending_runs(&self) -> impl Iterator<Item = (VipId, Cause)> {
-        let is_owed = |runs: &Runs| {
+        let is_owed = |runs: &VipNotifyRuns| {
             runs.fault_at
                 .or(runs.after_failure.due_at)
                 .or(runs.after_conflict)
@@ -177,18 +177,18 @@ impl Schedule {
             let term = vip.term().max(core.members().highest_term(vip.id()));
             self.0.insert(
                 vip.id(),
-                Runs {
+                VipNotifyRuns {
                     cause,
                     after_failure,
                     term,
-                    ..Runs::default()
+                    ..VipNotifyRuns::default()
                 },
             );
         }
     }
 
     /// Returns the runs of `notify` that are due without a transition, and counts them as begun.
-    pub fn take_due_repetitions(&mut self, core: &Core, now: Time) -> Vec<Repetition> {
+    pub fn take_due_repetitions(&mut self, core: &Core, now: Time) -> Vec<NotifyRepetition> {
         let notifies = |vip: &VipInstance| vip.has_notify() && !core.node.settings.witness;
         self.0
             .retain(|id, runs| runs.running.is_some() || core.vip(*id).is_some_and(notifies));
@@ -197,10 +197,10 @@ impl Schedule {
             .iter()
             .filter(|vip| notifies(vip))
             .filter_map(|vip| {
-                let first = || Runs {
+                let first = || VipNotifyRuns {
                     fault_at: Some(now + LONGEST_START),
                     term: vip.term(),
-                    ..Runs::default()
+                    ..VipNotifyRuns::default()
                 };
                 self.0
                     .entry(vip.id())
@@ -211,13 +211,13 @@ impl Schedule {
     }
 }
 
-impl Runs {
+impl VipNotifyRuns {
     fn take_due_repetition(
         &mut self,
         vip: &VipInstance,
         core: &Core,
         now: Time,
-    ) -> Option<Repetition> {
+    ) -> Option<NotifyRepetition> {
         let id = vip.id();
         let state = vip.state();
         let first_results_at = core.is_ready().then_some(now + FIRST_RESULTS);
@@ -266,7 +266,7 @@ impl Runs {
             term: vip.term(),
             phases: None,
         };
-        Some(Repetition {
+        Some(NotifyRepetition {
             transition,
             is_after_failure,
         })

@@ -7,7 +7,7 @@ use super::advertise::may_send_beacon;
 use crate::election;
 use crate::event::{Claimant, Output};
 use crate::local::NodeState;
-use crate::members::{Member, News, RESPONSIVE_INTERVALS};
+use crate::members::{AdvertisementChanges, Member, RESPONSIVE_INTERVALS};
 use crate::model::{
     Advertisement, Grant, Incarnation, MemberId, Message, Resignation, Time, VipId, VipState,
     VoteRequest,
@@ -104,8 +104,8 @@ impl Core {
             arrived_at,
         ) {
             None => return,
-            Some(News::Member) => self.effects.wakes_all_vips = true,
-            Some(News::Vips(vips)) => {
+            Some(AdvertisementChanges::Member) => self.effects.wakes_all_vips = true,
+            Some(AdvertisementChanges::Vips(vips)) => {
                 for index in vips.iter().filter_map(|vip| self.vip_positions.get(vip)) {
                     self.agenda.make_vip_due(*index, now);
                 }
@@ -113,7 +113,7 @@ impl Core {
         }
         if holds {
             self.advertiser
-                .align_with_holder(&self.node, &self.vips, now);
+                .align_schedule_with_holder(&self.node, &self.vips, now);
         }
         if self.handle_conflicts_and_claims(from, was_alive, is_returning, now) || is_returning {
             self.awaiting_reply.insert(from);

@@ -60,7 +60,7 @@ pub enum RoundStep {
 
 /// The position of the control loop in its sequence of steps.
 #[derive(Debug, Clone, Default)]
-pub struct Round {
+pub struct ControlLoopRound {
     phase: Phase,
     deadline: Option<Time>,
     woke_at: Time,
@@ -84,7 +84,7 @@ enum Phase {
     Stop,
 }
 
-impl Round {
+impl ControlLoopRound {
     /// When the control loop woke for the present round. All decisions of the round are made as of
     /// this time.
     pub fn woke_at(&self) -> Time {
@@ -171,7 +171,11 @@ impl Round {
         now: Time,
     ) -> Option<RoundStep> {
         let since = core.node.stop?.since;
-        if core.vips().iter().any(VipInstance::has_hidden_addresses) {
+        if core
+            .vips()
+            .iter()
+            .any(VipInstance::has_addresses_hidden_from_arp)
+        {
             self.exit_at = Some(now + STOP_TIMEOUT);
             let is_due = now.since(since) > ARP_CONVERGENCE
                 && !std::mem::replace(&mut self.has_closed_listeners, true);

@@ -14,9 +14,9 @@ use super::Core;
 use crate::election::Election;
 use crate::election::quorum::{Quorum, SavedVotes};
 use crate::event::{Input, Output};
-use crate::limits::{Limits, SavedLimits};
-use crate::local::{Files, Readiness};
-use crate::members::{Losses, Roster};
+use crate::limits::{ConnectionLimits, SavedLimits};
+use crate::local::{ConfigGenerations, Readiness};
+use crate::members::{PacketLossWindow, Roster};
 use crate::model::{MemberId, Settings, Time, VipId};
 use crate::services::Services;
 use crate::vip::SavedVip;
@@ -31,10 +31,10 @@ pub struct SavedState {
     last_resignation: u32,
     removed_term: u32,
     fence_opened_at: Time,
-    losses: BTreeMap<MemberId, Losses>,
+    losses: BTreeMap<MemberId, PacketLossWindow>,
     roster: Roster,
     readiness: Readiness,
-    files: Files,
+    files: ConfigGenerations,
     votes: Option<SavedVotes>,
     services: Services,
     limits: SavedLimits,
@@ -44,7 +44,7 @@ pub struct SavedState {
 impl Core {
     /// Whether [`save`](Self::save) would lose nothing important now: this node is neither
     /// acquiring nor releasing a VIP, and a future witness holds none.
-    pub fn can_save(&self, now: Time) -> bool {
+    pub fn can_save_state_for_upgrade(&self, now: Time) -> bool {
         let is_inherited = |until| now < until && !self.node.becomes_witness;
         self.vips.iter().all(|vip| {
             vip.has_no_pending_guard_order() && vip.hold_expires_at().is_none_or(is_inherited)
@@ -126,7 +126,7 @@ impl Core {
             inherited.set_listening(own.is_listening() || inherited.is_listening());
         }
         node.services = state.services;
-        self.limits = Limits::restore(state.limits);
+        self.limits = ConnectionLimits::restore(state.limits);
         // A node that the new configuration makes a witness inherits no VIP. Its guard then removes
         // all addresses.
         if !node.settings.witness {

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use super::Core;
 use crate::event::Input;
-use crate::guard::{Inherited, InheritedHold, Part, Report, VipOrder, VipReport};
+use crate::guard::{
+    InheritedHold, InheritedVip, OptionalKernelFeature, Report, VipOrder, VipReport,
+};
 use crate::model::timing::{GUARD_ANSWER, HOLD_WITHOUT_GUARD};
 use crate::model::{Cause, Time, VipId};
 use crate::vip::VipInstance;
@@ -39,7 +41,7 @@ pub enum SupervisorAction {
     KillOutdated,
     /// Start a guard process that inherits the state of these VIPs. If that fails, the caller
     /// records the guard as [lost](Supervisor::record_guard_lost).
-    Start(BTreeMap<VipId, Inherited>),
+    Start(BTreeMap<VipId, InheritedVip>),
 }
 
 /// The daemon's watchdog for its guard, the privileged process that adds and removes addresses. It
@@ -169,7 +171,9 @@ impl Supervisor {
             Report::Started => self.handle_guard_started(core),
             Report::Connections(list) => vec![Input::ConnectionsListed(list.clone())],
             Report::FenceInstalled => vec![Input::FenceInstalled],
-            Report::Rejected(Part::Ring, reason) => vec![Input::RingRefused(reason.is_some())],
+            Report::Rejected(OptionalKernelFeature::Ring, reason) => {
+                vec![Input::RingRefused(reason.is_some())]
+            }
             _ => Vec::new(),
         }
     }
@@ -293,7 +297,7 @@ impl Supervisor {
         {
             // The running guard has the current configuration, so it has removed the addresses that
             // a reload has dropped. Their votes can be given back.
-            quorum.give_back_retired_votes();
+            quorum.give_back_votes_of_removed_addresses();
         }
         if core.node.guard_runs && !matches!(self.state, State::Running) {
             core.record(Input::GuardRuns(false), now);
@@ -369,7 +373,7 @@ impl Supervisor {
 
     /// Whether the guard has reported that it holds the addresses of a VIP, and has not reported
     /// their release or loss since.
-    pub fn has_addresses_of(&self, vip: VipId) -> bool {
+    pub fn guard_has_addresses_of(&self, vip: VipId) -> bool {
         self.present.contains(&vip)
     }
 }
@@ -381,7 +385,7 @@ fn inherited_vips(
     core: &mut Core,
     holds_end_at: Option<Time>,
     now: Time,
-) -> BTreeMap<VipId, Inherited> {
+) -> BTreeMap<VipId, InheritedVip> {
     if let Some(until) = holds_end_at {
         let held = core
             .vips()
@@ -408,15 +412,15 @@ fn inherited_vips(
         let routed_until = vip.ring_view.routed_until;
         (
             vip.id(),
-            Inherited {
+            InheritedVip {
                 hold,
-                is_hidden: vip.has_hidden_addresses(),
+                is_hidden: vip.has_addresses_hidden_from_arp(),
                 ring,
                 peer: vip.ring_view.peer,
                 routed_until,
             },
         )
     });
-    vips.filter(|(_, vip)| *vip != Inherited::default())
+    vips.filter(|(_, vip)| *vip != InheritedVip::default())
         .collect()
 }

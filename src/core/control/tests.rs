@@ -174,7 +174,7 @@ impl TestNode {
         let answers: Vec<Input> = outputs.iter().filter_map(ideal_guard_reply).collect();
         let is_advertisement = |output: &Output| matches!(output, Output::Advertise(_));
         if outputs.iter().any(is_advertisement) {
-            self.has_sent_beacon = self.core.confirm_beacon(self.now);
+            self.has_sent_beacon = self.core.confirm_beacon_may_be_sent(self.now);
         }
         self.outputs.extend(outputs);
         if !answers.is_empty() {
@@ -442,7 +442,10 @@ fn a_holder_keeps_its_connections_through_each_kind_of_network_pause() {
         for input in inputs {
             node.handle(input);
         }
-        assert!(node.core.vips()[0].is_in_ring(), "{description}");
+        assert!(
+            node.core.vips()[0].is_in_packet_passing_ring(),
+            "{description}"
+        );
     }
 }
 
@@ -456,7 +459,7 @@ fn a_backend_after_its_maintenance_does_not_make_the_node_wait() {
         },
         entry: Override {
             value: OverrideValue::State(state),
-            stamp: Stamp {
+            stamp: OverrideStamp {
                 milliseconds,
                 writer: MemberId(1),
             },
@@ -488,7 +491,7 @@ fn operator_overrides_still_apply_after_a_reload_also_to_new_names() {
         },
         entry: Override {
             value: OverrideValue::State(AdminState::Drain),
-            stamp: Stamp {
+            stamp: OverrideStamp {
                 milliseconds,
                 writer: MemberId(1),
             },
@@ -882,7 +885,7 @@ fn a_holder_in_a_ring_sends_no_beacon_after_a_pause_in_which_its_fence_has_close
     assert!(
         !node
             .core
-            .confirm_beacon(decided_at + Duration::from_secs(1))
+            .confirm_beacon_may_be_sent(decided_at + Duration::from_secs(1))
     );
 }
 

@@ -24,15 +24,15 @@ use serde::{Deserialize, Serialize};
 
 pub use self::rank::Rank;
 pub(crate) use self::rank::best_living_holder;
-pub(crate) use self::resignations::Outbox;
-pub(crate) use self::situation::{Own, Situation};
+pub(crate) use self::resignations::ResignationOutbox;
+pub(crate) use self::situation::{ElectionSituation, OwnCandidacy};
 
 use self::State::{Acquiring, Backup, Claiming, Holding, Initialize, Releasing};
-use self::quorum::Intent;
-use self::vacancy::Vacancy;
+use self::quorum::VoteIntent;
+use self::vacancy::VipVacancy;
 use crate::guard::VipOrder;
 use crate::model::timing::{FENCE_MARGIN, GUARD_ANSWER};
-use crate::model::{Cause, Mac, MemberId, Phases, ProbeMethod, Time, Transition, VipState};
+use crate::model::{Cause, Mac, MemberId, ProbeMethod, TakeoverPhases, Time, Transition, VipState};
 
 /// This node's state machine in the election of one VIP, which keeps two nodes from answering for
 /// the VIP's addresses.
@@ -61,16 +61,16 @@ enum State {
     /// This node may not hold the VIP, for example because it isn't ready or is drained.
     #[default]
     Initialize,
-    /// This node may hold the VIP, but doesn't. With a [`Vacancy`] the VIP has no holder, and the
-    /// node waits for its turn to claim it. Without one, another node holds or claims the VIP.
-    Backup(Option<Vacancy>),
+    /// This node may hold the VIP, but doesn't. With a [`VipVacancy`] the VIP has no holder, and
+    /// the node waits for its turn to claim it. Without one, another node holds or claims the VIP.
+    Backup(Option<VipVacancy>),
     /// This node is about to take the VIP, and tests by ARP or ND probes that no other machine uses
     /// the address. It advertises its claim, except while another machine answers the probes.
-    Claiming(Vacancy, Attempt),
+    Claiming(VipVacancy, ClaimAttempt),
     /// The guard process has the order to add the VIP's addresses, and has not confirmed it yet.
     /// From `until` on it refuses that order.
     Acquiring {
-        vacancy: Vacancy,
+        vacancy: VipVacancy,
         ordered_at: Time,
         until: Time,
     },
@@ -88,12 +88,12 @@ enum State {
 
 /// One attempt to acquire the VIP: when this node advertised its claim, and its next probe.
 #[derive(Debug, Clone, Copy)]
-struct Attempt {
+struct ClaimAttempt {
     claimed_at: Time,
     probe: Probe,
 }
 
-impl Attempt {
+impl ClaimAttempt {
     /// Whether the guard has not confirmed the first ARP or ND probe of this attempt to acquire the
     /// VIP within `time`.
     fn is_stalled(self, time: Duration, now: Time) -> bool {
@@ -154,11 +154,11 @@ impl Election {
 
     /// Advances the election: makes the state transitions that follow from the time, from the other
     /// nodes' advertisements, and from whether this node may hold the VIP.
-    pub(crate) fn update(&mut self, situation: &Situation<'_>) {
+    pub(crate) fn update(&mut self, situation: &ElectionSituation<'_>) {
         let now = situation.now;
         // Follow the highest term that any member advertises, except during an own hold, whose term
         // must not change.
-        if self.vote_intent() != Intent::Hold {
+        if self.vote_intent() != VoteIntent::Hold {
             self.term = self.term.max(situation.members.highest_term(situation.vip));
         }
         if self.vrrp_state() != VipState::Active {
@@ -210,9 +210,9 @@ impl Election {
     /// begins or continues an attempt to acquire the VIP.
     fn wait_or_claim(
         &mut self,
-        vacancy: Option<Vacancy>,
-        attempt: Option<Attempt>,
-        situation: &Situation<'_>,
+        vacancy: Option<VipVacancy>,
+        attempt: Option<ClaimAttempt>,
+        situation: &ElectionSituation<'_>,
     ) -> State {
         // A node doesn't claim while it receives a holder (R5 of `PROTOCOL.md`). That needs no
         // deadline: the core decides again when a member falls silent.
@@ -229,12 +229,15 @@ impl Election {
         // R6 of `PROTOCOL.md`). If this node has claimed it too, it only yields to a higher rank.
         let goes_first = |rank| attempt.is_none() || rank > situation.own.rank;
         let claimed_until = || situation.waits_for_claims_until(goes_first);
-        if let Some(until) = situation.holder_reported_until().or_else(claimed_until) {
+        if let Some(until) = situation
+            .holder_seen_by_peers_valid_until()
+            .or_else(claimed_until)
+        {
             self.schedule_update_at(until);
             return Backup(None);
         }
         let mut vacancy =
-            vacancy.unwrap_or_else(|| Vacancy::after_silence(self.last_holder, situation));
+            vacancy.unwrap_or_else(|| VipVacancy::after_silence(self.last_holder, situation));
         if !situation.may_claim()
             || !vacancy.has_successor(situation.me) && situation.is_better_node_probing()
         {
@@ -247,7 +250,7 @@ impl Election {
         } else {
             let left_until = self
                 .unacknowledged
-                .and_then(|(id, at)| situation.left_to_successor_until(id, at));
+                .and_then(|(id, at)| situation.vip_left_to_successor_until(id, at));
             let mut slot_at = vacancy.own_claim_slot_begins_at(free_at, situation);
             if self.has_failed {
                 slot_at = slot_at + situation.claim_delay_after_failure();
@@ -265,12 +268,12 @@ impl Election {
     /// the hold from the guard (R4 of `PROTOCOL.md`).
     fn advance_attempt(
         &mut self,
-        mut vacancy: Vacancy,
-        attempt: Option<Attempt>,
-        situation: &Situation<'_>,
+        mut vacancy: VipVacancy,
+        attempt: Option<ClaimAttempt>,
+        situation: &ElectionSituation<'_>,
     ) -> State {
         let now = situation.now;
-        let half = situation.claim_time() / 2;
+        let half = situation.claim_duration() / 2;
         // Renewing this claim would keep the other candidates waiting for as long as the guard is
         // busy.
         if attempt.is_some_and(|attempt| attempt.is_stalled(half, now)) {
@@ -285,7 +288,7 @@ impl Election {
             .filter(|attempt| now < attempt.claimed_at + half)
             .unwrap_or_else(|| {
                 vacancy.repeat_last_probes();
-                Attempt {
+                ClaimAttempt {
                     claimed_at: now,
                     probe: Probe::DueAt(now),
                 }
@@ -294,7 +297,7 @@ impl Election {
 
         let until = situation
             .end_of_new_hold()
-            .min(attempt.claimed_at + situation.claim_time());
+            .min(attempt.claimed_at + situation.claim_duration());
         let has_grants = until >= now + half.min(situation.timing.vip_hold_time());
         // The last probes wait for the majority's grants, and for the end of other nodes' claims
         // (R4 and R6 of `PROTOCOL.md`).
@@ -304,7 +307,7 @@ impl Election {
             vacancy.repeat_last_probes();
             return Claiming(
                 vacancy,
-                Attempt {
+                ClaimAttempt {
                     probe: Probe::DueAt(now),
                     ..attempt
                 },
@@ -333,9 +336,13 @@ impl Election {
         Claiming(vacancy, attempt)
     }
 
-    fn order_probe(&mut self, vacancy: &mut Vacancy, situation: &Situation<'_>) -> Probe {
+    fn order_probe(
+        &mut self,
+        vacancy: &mut VipVacancy,
+        situation: &ElectionSituation<'_>,
+    ) -> Probe {
         self.actions
-            .extend(vacancy.member_to_query().map(ElectionAction::Query));
+            .extend(vacancy.silent_holder_to_query().map(ElectionAction::Query));
         match situation.own.probe_method {
             ProbeMethod::Arp => {
                 self.actions.push(ElectionAction::Order(VipOrder::Probe(
@@ -370,7 +377,7 @@ impl Election {
         &mut self,
         since: Time,
         until: Time,
-        situation: &Situation<'_>,
+        situation: &ElectionSituation<'_>,
     ) {
         let (ends_at, cause) = situation
             .forced_release_time()
@@ -401,7 +408,7 @@ impl Election {
 
     /// Ends this node's hold of the VIP, or its attempt to acquire it, because a reload has
     /// replaced all addresses of the VIP (R22 of `PROTOCOL.md`).
-    pub(crate) fn handle_replaced_addresses(&mut self, now: Time) {
+    pub(crate) fn give_up_addresses_replaced_by_reload(&mut self, now: Time) {
         match self.state {
             Holding { .. } => self.release(None, Cause::AddressesReplaced, now),
             Acquiring { .. } => self.abort_acquisition(now),
@@ -418,8 +425,8 @@ impl Election {
         &mut self,
         from: VipState,
         cause: Cause,
-        phases: Option<Phases>,
-        situation: &Situation<'_>,
+        phases: Option<TakeoverPhases>,
+        situation: &ElectionSituation<'_>,
     ) {
         self.actions.push(ElectionAction::Transition(Transition {
             vip: situation.vip,
@@ -449,7 +456,7 @@ impl Election {
     }
 
     /// Handles the guard's report that it holds the addresses until `end`.
-    pub(crate) fn handle_hold_confirmed(&mut self, end: Time, situation: &Situation<'_>) {
+    pub(crate) fn handle_hold_confirmed(&mut self, end: Time, situation: &ElectionSituation<'_>) {
         match &mut self.state {
             Acquiring {
                 vacancy,
@@ -479,7 +486,7 @@ impl Election {
 
     /// Handles the guard's report that it has removed the addresses, or has not added them. `cause`
     /// is the reason for the transition, unless this node has ordered the release itself.
-    pub(crate) fn handle_hold_ended(&mut self, cause: Cause, situation: &Situation<'_>) {
+    pub(crate) fn handle_hold_ended(&mut self, cause: Cause, situation: &ElectionSituation<'_>) {
         match self.state {
             Releasing {
                 successor, cause, ..
@@ -495,7 +502,12 @@ impl Election {
         }
     }
 
-    fn resign(&mut self, successor: Option<MemberId>, cause: Cause, situation: &Situation<'_>) {
+    fn resign(
+        &mut self,
+        successor: Option<MemberId>,
+        cause: Cause,
+        situation: &ElectionSituation<'_>,
+    ) {
         self.actions.push(ElectionAction::Resign(successor));
         self.unacknowledged = successor.map(|id| (id, situation.now));
         self.state = match situation.own.ineligibility {
@@ -504,7 +516,8 @@ impl Election {
             // don't start a vacancy after a resignation, which would ignore that machine's replies
             // to probes.
             None => Backup(
-                successor.map(|_| Vacancy::after_resignation(situation.me, successor, situation)),
+                successor
+                    .map(|_| VipVacancy::after_resignation(situation.me, successor, situation)),
             ),
         };
         self.report_transition(VipState::Active, cause, None, situation);
@@ -515,10 +528,10 @@ impl Election {
         &mut self,
         member: MemberId,
         successor: Option<MemberId>,
-        situation: &Situation<'_>,
+        situation: &ElectionSituation<'_>,
     ) {
         if let Backup(_) | Claiming(..) = self.state {
-            self.state = Backup(Some(Vacancy::after_resignation(
+            self.state = Backup(Some(VipVacancy::after_resignation(
                 member, successor, situation,
             )));
         }
@@ -532,7 +545,7 @@ impl Election {
     /// Lets this node take the VIP from a machine outside the cluster, such as keepalived, although
     /// that still answers probes. An operator has asked for it, and that machine removes the
     /// address just after this node has added it.
-    pub(crate) fn adopt_from_foreign_machine(&mut self, situation: &Situation<'_>) {
+    pub(crate) fn adopt_from_foreign_machine(&mut self, situation: &ElectionSituation<'_>) {
         if let Backup(Some(vacancy)) | Claiming(vacancy, _) = &mut self.state {
             vacancy.adopt_from_foreign_machine(situation.me);
         }
@@ -540,7 +553,11 @@ impl Election {
 
     /// Counts an ARP or ND probe as sent, and schedules the next one. The guard has read all
     /// earlier replies, and has then sent the probe that was ordered at `requested_at`.
-    pub(crate) fn handle_probe_confirmed(&mut self, requested_at: Time, situation: &Situation<'_>) {
+    pub(crate) fn handle_probe_confirmed(
+        &mut self,
+        requested_at: Time,
+        situation: &ElectionSituation<'_>,
+    ) {
         if let Claiming(vacancy, attempt) = &mut self.state
             && attempt.probe == Probe::RequestedAt(requested_at)
         {
@@ -550,7 +567,12 @@ impl Election {
 
     /// Records that another machine has answered a probe, or has announced the address. `by_ip` is
     /// true if it has answered an ICMP echo request, too.
-    pub(crate) fn handle_probe_reply(&mut self, mac: Mac, by_ip: bool, situation: &Situation<'_>) {
+    pub(crate) fn handle_probe_reply(
+        &mut self,
+        mac: Mac,
+        by_ip: bool,
+        situation: &ElectionSituation<'_>,
+    ) {
         if let Claiming(vacancy, _) = &mut self.state {
             vacancy.record_reply(mac, by_ip, situation);
         }
@@ -558,7 +580,11 @@ impl Election {
 
     /// Records that another machine has probed the address, which it is about to take. Returns
     /// whether this node lets that machine go first (R17 of `PROTOCOL.md`).
-    pub(crate) fn handle_foreign_probe(&mut self, mac: Mac, situation: &Situation<'_>) -> bool {
+    pub(crate) fn handle_foreign_probe(
+        &mut self,
+        mac: Mac,
+        situation: &ElectionSituation<'_>,
+    ) -> bool {
         let Claiming(vacancy, _) = &mut self.state else {
             return false;
         };
@@ -579,7 +605,7 @@ impl Election {
     /// Whether only an input or the deadline can change the election's state, so that the control
     /// loop may skip this VIP. That is not so while the VIP has no holder or two holders, because
     /// those rules also depend on the passing of time.
-    pub(crate) fn is_stable(&self, situation: &Situation<'_>) -> bool {
+    pub(crate) fn is_stable(&self, situation: &ElectionSituation<'_>) -> bool {
         let mut other_holders = situation.members.holders(situation.vip);
         match self.state {
             Initialize => true,
@@ -624,7 +650,7 @@ impl Election {
 
     /// The VIP's holder: this node, or else the last one that was seen, until that resigns or
     /// counts as dead.
-    pub(crate) fn holder(&self, situation: &Situation<'_>) -> Option<MemberId> {
+    pub(crate) fn holder(&self, situation: &ElectionSituation<'_>) -> Option<MemberId> {
         if self.vrrp_state() == VipState::Active {
             return Some(situation.me);
         }
@@ -653,7 +679,7 @@ impl Election {
     /// Whether this node advertises a claim: it is acquiring the VIP, and no other machine answers
     /// its probes.
     pub(crate) fn advertises_claim(&self) -> bool {
-        self.is_claiming_or_acquiring() && !self.is_address_answered()
+        self.is_claiming_or_acquiring() && !self.is_address_answered_by_other_host()
     }
 
     /// Whether this node is trying to take the VIP: it probes the address, or has ordered the guard
@@ -680,8 +706,8 @@ impl Election {
 
     /// Whether this node wants to take the VIP, but another machine answers its ARP or ND probes
     /// for the address.
-    pub(crate) fn is_address_answered(&self) -> bool {
-        matches!(&self.state, Claiming(vacancy, _) if vacancy.is_address_answered())
+    pub(crate) fn is_address_answered_by_other_host(&self) -> bool {
+        matches!(&self.state, Claiming(vacancy, _) if vacancy.is_address_answered_by_other_host())
     }
 
     /// Whether no order to add or remove the addresses waits for the guard's confirmation.
@@ -691,17 +717,17 @@ impl Election {
 
     /// Whether this node needs the votes of a majority for the VIP now: to acquire it, to keep
     /// holding it, or not at all.
-    pub(crate) fn vote_intent(&self) -> Intent {
+    pub(crate) fn vote_intent(&self) -> VoteIntent {
         match &self.state {
-            Acquiring { .. } | Holding { .. } | Releasing { .. } => Intent::Hold,
-            Claiming(vacancy, _) if vacancy.needs_only_last_probes() => Intent::Acquire,
-            Initialize | Backup(_) | Claiming(..) => Intent::None,
+            Acquiring { .. } | Holding { .. } | Releasing { .. } => VoteIntent::Hold,
+            Claiming(vacancy, _) if vacancy.needs_only_last_probes() => VoteIntent::Acquire,
+            Initialize | Backup(_) | Claiming(..) => VoteIntent::None,
         }
     }
 
     /// The election's state for the new daemon of an upgrade. Call this right after the hold was
     /// renewed, because the saved end of the hold is that of a renewal at this moment.
-    pub(crate) fn save(&self, situation: &Situation<'_>) -> SavedElection {
+    pub(crate) fn save(&self, situation: &ElectionSituation<'_>) -> SavedElection {
         SavedElection {
             term: self.term,
             last_holder: self.last_holder,

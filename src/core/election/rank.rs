@@ -3,7 +3,7 @@
 use std::cmp::{Ordering, Reverse};
 use std::net::IpAddr;
 
-use crate::members::{Advertising, Members};
+use crate::members::{MemberWithVipEntry, Members};
 use crate::model::{ADDRESS_OWNER, Time, VipAdvertisement, VipId};
 
 /// The rank of a candidate for a VIP. Ranks are compared field by field, and the higher one wins.
@@ -28,7 +28,7 @@ pub struct Rank {
 }
 
 impl Rank {
-    pub(crate) fn of_member(other: &Advertising<'_>) -> Self {
+    pub(crate) fn of_member(other: &MemberWithVipEntry<'_>) -> Self {
         Self::from_advertisement(other.vip, other.member.address())
     }
 
@@ -65,7 +65,11 @@ impl Rank {
     /// holder if it fails a tracked check that the holder passes (`fails_check`). That check may
     /// tell the primary database from a replica.
     #[must_use]
-    pub(crate) fn for_comparison_with_holder(mut self, holder: Self, fails_check: bool) -> Self {
+    pub(crate) fn without_fault_lead_if_check_fails(
+        mut self,
+        holder: Self,
+        fails_check: bool,
+    ) -> Self {
         if fails_check && self.has_fewer_faults_than(holder) {
             self.faults = holder.faults;
         }
@@ -78,7 +82,7 @@ pub(crate) fn best_living_holder(
     members: &Members,
     vip: VipId,
     now: Time,
-) -> Option<Advertising<'_>> {
+) -> Option<MemberWithVipEntry<'_>> {
     members
         .holders(vip)
         .filter(|other| other.member.is_alive(now))

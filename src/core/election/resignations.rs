@@ -18,7 +18,7 @@ const CAPACITY: usize = 16_384;
 /// This node's resignations (messages that it has released a VIP) that members have not
 /// acknowledged yet, and that are therefore resent.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Outbox {
+pub(crate) struct ResignationOutbox {
     messages: Vec<Pending>,
     /// The id of the last resignation that this node has sent.
     pub(crate) last_id: u32,
@@ -32,7 +32,7 @@ struct Pending {
     send_at: Time,
 }
 
-impl Outbox {
+impl ResignationOutbox {
     /// Gives a resignation its id, and queues it for all members. That includes silent ones: a
     /// holder that receives nothing can still have their votes (R11 of `PROTOCOL.md`).
     pub(crate) fn queue_for_all_members(&mut self, resignation: Resignation, members: &Members) {
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn a_message_is_resent_at_growing_intervals_until_it_is_acknowledged() {
-        let mut outbox = Outbox::default();
+        let mut outbox = ResignationOutbox::default();
         let mut now = Time::ZERO;
         outbox.push(PEER, RESIGNATION);
         let mut intervals = Vec::new();
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn a_message_to_a_dead_member_is_given_up() {
-        let mut outbox = Outbox::default();
+        let mut outbox = ResignationOutbox::default();
         outbox.push(PEER, RESIGNATION);
         let mut attempts = 0;
         while let Some(at) = outbox.deadline() {

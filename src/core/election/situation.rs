@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use super::quorum::Quorum;
 use super::rank::{Rank, best_living_holder};
-use crate::members::{Advertising, Members, silence_until_suspect};
+use crate::members::{MemberWithVipEntry, Members, silence_until_suspect};
 use crate::model::timing::{self, GRANT_MARGIN, SENIORITY, Timing};
 use crate::model::{Cause, Mac, MemberId, ProbeMethod, Time, VipId, VipState};
 
 /// All that the election of one VIP reads besides its own state, at one moment: the members'
 /// advertisements, the majority's votes, this node's rank, and the timers.
 #[derive(Clone)]
-pub(crate) struct Situation<'a> {
+pub(crate) struct ElectionSituation<'a> {
     /// The time of the decision. All messages that had arrived by then have been read (R1 of
     /// `PROTOCOL.md`).
     pub(crate) now: Time,
@@ -22,7 +22,7 @@ pub(crate) struct Situation<'a> {
     /// The IP addresses that the election is about. With a majority, each of them needs votes.
     pub(crate) addresses: Arc<[IpAddr]>,
     pub(crate) me: MemberId,
-    pub(crate) own: Own,
+    pub(crate) own: OwnCandidacy,
     pub(crate) members: &'a Members,
     pub(crate) quorum: Option<&'a Quorum>,
     pub(crate) timing: Timing,
@@ -40,7 +40,7 @@ pub(crate) struct Situation<'a> {
 /// This node's properties as a candidate in the election of one VIP, such as its eligibility and
 /// rank. The policy provides them.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Own {
+pub(crate) struct OwnCandidacy {
     /// Why this node may not hold the VIP; `None` if it may.
     pub(crate) ineligibility: Option<Cause>,
     /// Whether this node would take the VIP if it had no holder. False while the node has no
@@ -52,7 +52,7 @@ pub(crate) struct Own {
     pub(crate) probe_method: ProbeMethod,
 }
 
-impl Situation<'_> {
+impl ElectionSituation<'_> {
     pub(super) fn living_holder(&self) -> Option<MemberId> {
         best_living_holder(self.members, self.vip, self.now).map(|other| other.id)
     }
@@ -70,9 +70,9 @@ impl Situation<'_> {
 
     /// Until when a holder counts as alive because another member reports that it receives one (R5
     /// of `PROTOCOL.md`). `None` if there is no such report now.
-    pub(super) fn holder_reported_until(&self) -> Option<Time> {
+    pub(super) fn holder_seen_by_peers_valid_until(&self) -> Option<Time> {
         self.members
-            .holder_reported_until(self.vip, self.me)
+            .holder_seen_by_peers_valid_until(self.vip, self.me)
             .filter(|at| self.now < *at)
     }
 
@@ -82,7 +82,7 @@ impl Situation<'_> {
     ///
     /// The claim of a dead member counts, too, because its guard can still have the order to add
     /// the address.
-    pub(super) fn claimed_until(&self, counts: impl Fn(Rank) -> bool) -> Option<Time> {
+    pub(super) fn claimed_by_members_until(&self, counts: impl Fn(Rank) -> bool) -> Option<Time> {
         let claims = self
             .members
             .advertising_vip(self.vip)
@@ -101,8 +101,8 @@ impl Situation<'_> {
     /// A node that has the votes of a majority doesn't wait. The sender of a claim may never
     /// receive this node, and would then never withdraw.
     pub(super) fn waits_for_claims_until(&self, counts: impl Fn(Rank) -> bool) -> Option<Time> {
-        let until = self.claimed_until(counts)?;
-        (self.granted_until() <= Some(self.now)).then_some(until)
+        let until = self.claimed_by_members_until(counts)?;
+        (self.majority_granted_until() <= Some(self.now)).then_some(until)
     }
 
     /// Whether this node refuses a claiming member its vote, because a node of higher rank claims
@@ -114,12 +114,12 @@ impl Situation<'_> {
         let mut all = self.members.advertising_vip(self.vip);
         all.find(|other| other.id == member).is_some_and(|other| {
             let is_better = |rank| rank > Rank::of_member(&other);
-            claims && is_better(self.own.rank) || self.claimed_until(is_better).is_some()
+            claims && is_better(self.own.rank) || self.claimed_by_members_until(is_better).is_some()
         })
     }
 
-    pub(super) fn claim_time(&self) -> Duration {
-        timing::claim_time(self.vips)
+    pub(super) fn claim_duration(&self) -> Duration {
+        timing::claim_duration(self.vips)
     }
 
     /// Whether this node wants the VIP, and exchanges unicast advertisements with enough voters
@@ -146,7 +146,11 @@ impl Situation<'_> {
     /// A holder whose packets are lost hands the VIP over, and its resignation is lost, too. The
     /// successor then has to notice the silence. An old holder that took the VIP back before that
     /// would advertise it again, and keep it for ever.
-    pub(super) fn left_to_successor_until(&self, id: MemberId, resigned_at: Time) -> Option<Time> {
+    pub(super) fn vip_left_to_successor_until(
+        &self,
+        id: MemberId,
+        resigned_at: Time,
+    ) -> Option<Time> {
         let successor = self.members.get(id)?;
         let silence = self
             .dead_interval
@@ -157,7 +161,7 @@ impl Situation<'_> {
             ProbeMethod::Timeout => silent_at + self.timing.max_stale_address_time() * 16 / 15,
         };
         let is_eligible = successor.advertised_vip_entry(self.vip)?.state != VipState::Initialize;
-        is_eligible.then(|| noticed_at.min(successor.suspect_at()) + self.claim_time() / 2)
+        is_eligible.then(|| noticed_at.min(successor.suspect_at()) + self.claim_duration() / 2)
     }
 
     /// How much later this node may claim the VIP after a failed attempt to acquire it, so that the
@@ -170,7 +174,7 @@ impl Situation<'_> {
         let for_grants = self
             .quorum
             .map_or(Duration::ZERO, |_| self.timing.vote_validity());
-        for_grants + self.claim_time() / 2
+        for_grants + self.claim_duration() / 2
     }
 
     /// Whether a node of higher rank is ready to take the VIP, and only waits for another machine
@@ -198,7 +202,7 @@ impl Situation<'_> {
 
     /// Until when a majority of the voters grants the VIP to this node. The time is in the past
     /// without a majority. `None` with `quorum = "none"`.
-    pub(crate) fn granted_until(&self) -> Option<Time> {
+    pub(crate) fn majority_granted_until(&self) -> Option<Time> {
         self.quorum
             .map(|quorum| quorum.granted_until(&self.addresses))
     }
@@ -208,14 +212,14 @@ impl Situation<'_> {
     /// `PROTOCOL.md`).
     pub(crate) fn end_of_new_hold(&self) -> Time {
         let until = self.now + self.timing.vip_hold_time();
-        self.granted_until()
+        self.majority_granted_until()
             .map_or(until, |granted| until.min(granted))
     }
 
     /// When and why a holder has to release the VIP even if its guard would keep the addresses: the
     /// fence starts to drop the VIP's packets, or the majority's votes are about to expire.
     pub(super) fn forced_release_time(&self) -> (Time, Cause) {
-        match self.granted_until() {
+        match self.majority_granted_until() {
             Some(until) => (
                 self.fence_closes_at.min(until - GRANT_MARGIN),
                 Cause::NoMajority,
@@ -240,7 +244,12 @@ impl Situation<'_> {
             .map(|other| other.id)
     }
 
-    fn yields_to_other_holder(&self, other: &Advertising<'_>, since: Time, term: u32) -> bool {
+    fn yields_to_other_holder(
+        &self,
+        other: &MemberWithVipEntry<'_>,
+        since: Time,
+        term: u32,
+    ) -> bool {
         // With a majority, there can be a second holder only if one's clock has stood still, as in
         // a paused virtual machine (A3 of `PROTOCOL.md`). The ages of the holds are wrong then. The
         // hold with the higher term has the votes, and stays.

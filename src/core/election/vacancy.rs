@@ -7,10 +7,12 @@
 
 use std::time::Duration;
 
-use super::situation::Situation;
+use super::situation::ElectionSituation;
 use crate::guard::ProbeTarget;
 use crate::model::timing::{self, PROBE_INTERVAL_AFTER_REPLY, Timing};
-use crate::model::{ADDRESS_OWNER, Cause, Mac, MemberId, Phases, ProbeMethod, Time, VipState};
+use crate::model::{
+    ADDRESS_OWNER, Cause, Mac, MemberId, ProbeMethod, TakeoverPhases, Time, VipState,
+};
 
 /// The number of unanswered ARP or ND probes that every takeover of a VIP needs, even after a
 /// resignation (R4 of `PROTOCOL.md`). The guard sends the third one after it has read the replies
@@ -26,7 +28,7 @@ const LOSS_PER_PROBE: u32 = 20;
 /// This node's record of a VIP without a holder. It lasts from the loss of the holder until this
 /// node orders a hold, or another node claims the VIP.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Vacancy {
+pub(super) struct VipVacancy {
     /// Why the VIP has no holder. `Vacant` if no last holder is known.
     pub(super) cause: Cause,
     last_holder: Option<MemberId>,
@@ -49,10 +51,13 @@ pub(super) struct Vacancy {
     unproven_since: Option<Time>,
 }
 
-impl Vacancy {
+impl VipVacancy {
     /// Creates the record for a VIP that no node advertises as its holder, without a resignation.
     /// `last_holder` is the holder that this node has last seen.
-    pub(super) fn after_silence(last_holder: Option<MemberId>, situation: &Situation<'_>) -> Self {
+    pub(super) fn after_silence(
+        last_holder: Option<MemberId>,
+        situation: &ElectionSituation<'_>,
+    ) -> Self {
         let silent = situation
             .members
             .holders(situation.vip)
@@ -76,7 +81,7 @@ impl Vacancy {
     pub(super) fn after_resignation(
         member: MemberId,
         successor: Option<MemberId>,
-        situation: &Situation<'_>,
+        situation: &ElectionSituation<'_>,
     ) -> Self {
         let mut vacancy = Self {
             cause: Cause::Resignation,
@@ -109,7 +114,7 @@ impl Vacancy {
 
     /// The number of nodes that may claim the vacant VIP before this one: the named successor, and
     /// the candidates of higher rank.
-    fn count_nodes_ahead(&self, situation: &Situation<'_>) -> u32 {
+    fn count_nodes_ahead(&self, situation: &ElectionSituation<'_>) -> u32 {
         if self.has_successor(situation.me) {
             return 0;
         }
@@ -120,7 +125,7 @@ impl Vacancy {
     /// Whether this node leaves the VIP to another node that the last holder has named as its
     /// successor. It doesn't if that node advertises that it isn't eligible, unless the last holder
     /// has named itself.
-    fn awaits_successor(&self, situation: &Situation<'_>) -> bool {
+    fn awaits_successor(&self, situation: &ElectionSituation<'_>) -> bool {
         self.successor
             .filter(|id| *id != situation.me)
             .is_some_and(|id| {
@@ -145,7 +150,7 @@ impl Vacancy {
     pub(super) fn earliest_claim_time(
         &self,
         knows_holder: bool,
-        situation: &Situation<'_>,
+        situation: &ElectionSituation<'_>,
     ) -> Time {
         // A new daemon has missed earlier claims, so it waits after its start. Having seen a holder
         // isn't enough to skip that wait: the holder may have paused since its advertisement, and a
@@ -161,7 +166,7 @@ impl Vacancy {
                     started_at.max((!self.follows_resignation()).then_some(self.began_at));
                 // Wait out the stale time of a silent member that held the VIP, or whose claim has
                 // expired. While a claim is valid, R6 of `PROTOCOL.md` applies instead.
-                let claims_expired = situation.claimed_until(|_| true).is_none();
+                let claims_expired = situation.claimed_by_members_until(|_| true).is_none();
                 let members = situation.members.advertising_vip(situation.vip);
                 let members = members.filter(|other| {
                     other.vip.claims && claims_expired || other.vip.state == VipState::Active
@@ -186,10 +191,10 @@ impl Vacancy {
     pub(super) fn own_claim_slot_begins_at(
         &self,
         free_at: Time,
-        situation: &Situation<'_>,
+        situation: &ElectionSituation<'_>,
     ) -> Time {
         let for_successor = if self.awaits_successor(situation) {
-            situation.claim_time() / 2
+            situation.claim_duration() / 2
         } else {
             Duration::ZERO
         };
@@ -217,14 +222,14 @@ impl Vacancy {
 
     /// Whether another machine has answered a probe, and too few probes have stayed unanswered
     /// since to assume that it has stopped.
-    pub(super) fn is_address_answered(&self) -> bool {
+    pub(super) fn is_address_answered_by_other_host(&self) -> bool {
         self.responder.is_some() && !self.needs_only_last_probes()
     }
 
     /// The silent holder to ask for an advertisement along with the next probe. `None` after a
     /// resignation, and while its kernel answers: then its daemon hangs, and queries would only
     /// fill its socket.
-    pub(super) fn member_to_query(&self) -> Option<MemberId> {
+    pub(super) fn silent_holder_to_query(&self) -> Option<MemberId> {
         if self.follows_resignation() || self.has_new_reply {
             None
         } else {
@@ -234,7 +239,7 @@ impl Vacancy {
 
     /// The destination of the next ARP or ND probe: the machine that has last answered, or else the
     /// silent holder. The last three probes are broadcasts.
-    pub(super) fn next_probe_target(&self, situation: &Situation<'_>) -> ProbeTarget {
+    pub(super) fn next_probe_target(&self, situation: &ElectionSituation<'_>) -> ProbeTarget {
         let mac = self.responder.or_else(|| {
             if self.follows_resignation() {
                 None
@@ -250,7 +255,7 @@ impl Vacancy {
 
     /// The last holder's MAC address. `None` if no holder is known, or if it has been silent for so
     /// long that it is no member any more.
-    fn mac_of_last_holder(&self, situation: &Situation<'_>) -> Option<Mac> {
+    fn mac_of_last_holder(&self, situation: &ElectionSituation<'_>) -> Option<Mac> {
         Some(
             situation
                 .members
@@ -261,7 +266,7 @@ impl Vacancy {
 
     /// Counts an ARP or ND probe as sent, so that one fewer is needed before the takeover. Returns
     /// when the next one is due.
-    pub(super) fn record_sent_probe(&mut self, situation: &Situation<'_>) -> Time {
+    pub(super) fn record_sent_probe(&mut self, situation: &ElectionSituation<'_>) -> Time {
         self.probes_left = self.probes_left.saturating_sub(1);
         let is_answered = std::mem::take(&mut self.has_new_reply);
         situation.now
@@ -274,7 +279,12 @@ impl Vacancy {
 
     /// Handles an ARP or ND reply for the address. It restarts the count of unanswered probes,
     /// unless it may be forged or says nothing about the VIP's holder (R16 of `PROTOCOL.md`).
-    pub(super) fn record_reply(&mut self, mac: Mac, by_ip: bool, situation: &Situation<'_>) {
+    pub(super) fn record_reply(
+        &mut self,
+        mac: Mac,
+        by_ip: bool,
+        situation: &ElectionSituation<'_>,
+    ) {
         let sender = situation
             .members
             .advertising_vip(situation.vip)
@@ -299,7 +309,11 @@ impl Vacancy {
     /// Handles another machine's probe for the address. The lower MAC address goes first, so a
     /// probe from one restarts this node's count (R17 of `PROTOCOL.md`). Returns whether it has.
     /// The rule isn't needed with a majority, or between members that exchange claims.
-    pub(super) fn record_foreign_probe(&mut self, mac: Mac, situation: &Situation<'_>) -> bool {
+    pub(super) fn record_foreign_probe(
+        &mut self,
+        mac: Mac,
+        situation: &ElectionSituation<'_>,
+    ) -> bool {
         mac < situation.own.mac
             && !self.follows_resignation()
             && situation.quorum.is_none()
@@ -313,7 +327,7 @@ impl Vacancy {
     /// returns whether it has. A dead node's kernel answers only until the address's lifetime ends.
     /// A machine that answers for longer may be forging, so it counts only if it answers ICMP, too
     /// (`by_ip`).
-    fn restart_probe_count(&mut self, by_ip: bool, situation: &Situation<'_>) -> bool {
+    fn restart_probe_count(&mut self, by_ip: bool, situation: &ElectionSituation<'_>) -> bool {
         let since = if by_ip {
             situation.now
         } else {
@@ -327,8 +341,8 @@ impl Vacancy {
         counts
     }
 
-    pub(super) fn failover_phases(&self, ordered_at: Time, now: Time) -> Phases {
-        Phases {
+    pub(super) fn failover_phases(&self, ordered_at: Time, now: Time) -> TakeoverPhases {
+        TakeoverPhases {
             detect: self.silent_for,
             elect: ordered_at.since(self.began_at),
             assign: now.since(ordered_at),
@@ -336,6 +350,6 @@ impl Vacancy {
     }
 }
 
-fn required_probe_count(situation: &Situation<'_>) -> u32 {
+fn required_probe_count(situation: &ElectionSituation<'_>) -> u32 {
     PROBES + situation.members.packet_loss(situation.now) / LOSS_PER_PROBE
 }

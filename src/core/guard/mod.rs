@@ -24,16 +24,16 @@ use std::time::Duration;
 use crate::model::timing::{GUARD_HEARTBEAT, HOLD_RENEWAL, LEASE_RENEWAL, Timing};
 use crate::model::{Mac, Resignation, Time, VipId};
 
-use self::spread_check::{RingPackets, SpreadCheck};
+use self::spread_check::{PassedOnPackets, SpreadCheck};
 use self::vip::Hold;
 
 pub use self::index::{AddressRange, InterfaceIndex, VipIndex};
 pub use self::protocol::{
-    GuardVip, Inherited, InheritedHold, Part, ProbeTarget, Reached, Report, Reset, VipOrder,
-    VipReport,
+    ConnectionsToReset, GuardVip, InheritedHold, InheritedVip, OptionalKernelFeature, ProbeTarget,
+    Report, SpreadCheckResult, VipOrder, VipReport,
 };
 pub use self::reachability::{Network, ReachabilityWatch};
-pub use self::ring::{Ring, Shares};
+pub use self::ring::{ConnectionShares, Ring};
 pub use self::vip::{GuardedVip, record_and_count_recent};
 
 /// When the daemon has died, the guard sends the other nodes resignations from its VIPs. The guard
@@ -103,7 +103,7 @@ pub enum GuardEvent {
     Networks(Vec<Network>),
     /// The result of [`GuardAction::CheckSpreading`] for a VIP: which test datagrams have come back
     /// from the node with this MAC address.
-    SpreadingChecked(VipIndex, Mac, Reached),
+    SpreadingChecked(VipIndex, Mac, SpreadCheckResult),
     /// Since the last renewal of the firewall rules, this node has passed packets of a VIP on to
     /// another node, because it doesn't have their connections.
     PassedOn {
@@ -151,14 +151,14 @@ pub enum GuardAction {
     AwaitRenewal,
     /// Updates the firewall rules that hide draining VIPs from ARP and ND, and that pass packets of
     /// unknown connections to the next node. [`GuardedVip::needs_hiding_from_arp`] and
-    /// [`GuardedVip::needs_ring_rules`] select the VIPs.
+    /// [`GuardedVip::needs_rules_to_pass_on_packets`] select the VIPs.
     UpdateRingRules,
     /// Resets the TCP connections of all programs at the addresses of VIPs.
     ResetConnections(Vec<VipIndex>),
     /// Starts to reset the ordered kinds of a VIP's TCP connections, as far as
     /// [`GuardedVip::applicable_resets`] allows. Then reports the number of remaining connections
     /// with [`VipReport::Connections`].
-    CountConnections(VipIndex, Reset),
+    CountConnections(VipIndex, ConnectionsToReset),
 
     /// Replaces all rules of the fence (the packet filter that silences the VIPs of a hung node),
     /// according to [`GuardedVip::fence_open_for`] and [`GuardedVip::is_fence_suspended`].
@@ -320,7 +320,7 @@ pub struct Guard {
     reachability: ReachabilityWatch,
     /// Whether the host's firewall lets out the packets that this node passes on to other nodes:
     /// first for IPv4, then for IPv6.
-    ring_packets: [RingPackets; 2],
+    ring_packets: [PassedOnPackets; 2],
 }
 
 impl Guard {
@@ -384,7 +384,7 @@ impl Guard {
         let drops_packets = self
             .ring_packets
             .into_iter()
-            .any(RingPackets::are_dropped_by_firewall);
+            .any(PassedOnPackets::are_dropped_by_firewall);
         self.vips[vip].config.is_all_active || !drops_packets
     }
 
@@ -471,7 +471,7 @@ impl Guard {
                     // that open the fence. All nodes would have that fault, so suspend the fence
                     // instead.
                     self.steps
-                        .push_back(if self.vips[vip].record_fence_block(now) {
+                        .push_back(if self.vips[vip].record_unexpected_fence_block(now) {
                             PlannedStep::SuspendFence(vip, true)
                         } else {
                             PlannedStep::Remove(vec![vip], RemovalReason::Abandoned)
@@ -506,16 +506,18 @@ impl Guard {
                     .record_arp_or_nd_packet(interface, address, mac, now);
             }
             GuardEvent::Networks(networks) => {
-                let actions = self.reachability.end_attempt(&networks, &self.vips, now);
+                let actions = self
+                    .reachability
+                    .end_probe_attempt(&networks, &self.vips, now);
                 self.actions.extend(actions);
             }
             GuardEvent::SpreadingChecked(vip, peer, reached) => {
                 let check = &mut self.vips[vip].spread_check;
                 if check.peer == Some(peer)
-                    && let Some(verdict) = check.record_attempt(reached)
+                    && let Some(verdict) = check.record_returned_test_packets(reached)
                 {
                     self.queue_report_to_daemon(vip, VipReport::Reached(verdict));
-                } else if check.needs_quick_attempt() {
+                } else if check.needs_early_test_packets() {
                     self.quick_attempt_at
                         .get_or_insert(now + spread_check::QUICK_ATTEMPT_TIME);
                 }
@@ -627,12 +629,13 @@ impl Guard {
                 }
                 // A changed ring makes the renewal due, which adapts rules, routes and addresses.
                 VipOrder::SetRing(ring) => {
-                    let before = vip.ring_position();
+                    let before = vip.place_in_packet_passing_ring();
                     vip.ring = ring;
-                    if vip.ring_position() != before {
+                    if vip.place_in_packet_passing_ring() != before {
                         self.renewal_due = now;
                     }
-                    has_new_ring |= vip.has_hold() && vip.ring_position().next != before.next;
+                    has_new_ring |=
+                        vip.has_hold() && vip.place_in_packet_passing_ring().next != before.next;
                 }
                 VipOrder::Route { until } => {
                     if std::mem::replace(&mut vip.routed_until, until).is_some() != until.is_some()
@@ -884,7 +887,8 @@ impl Guard {
             .zip([IpAddr::is_ipv4, IpAddr::is_ipv6])
         {
             let has_ring = |vip: &GuardedVip| {
-                vip.ring_position().next.is_some() && vip.config.addresses.iter().any(is_version)
+                vip.place_in_packet_passing_ring().next.is_some()
+                    && vip.config.addresses.iter().any(is_version)
             };
             if !self.vips.iter().any(has_ring) {
                 packets.misses = 0;
@@ -921,7 +925,7 @@ impl Guard {
         if has_ticked {
             // Each change of a ring causes a renewal, and must not make the checks fail sooner.
             self.checks_due = now + LEASE_RENEWAL / 2;
-            self.reachability.schedule_end_of_attempt(now);
+            self.reachability.schedule_end_of_probe_attempt(now);
         }
         if self
             .reachability
@@ -934,7 +938,7 @@ impl Guard {
         let is_quick_attempt = self.quick_attempt_at.take_if(|at| now >= *at).is_some();
         if has_ticked || is_quick_attempt {
             let mut due =
-                self.vips_matching(|vip| has_ticked || vip.spread_check.needs_quick_attempt());
+                self.vips_matching(|vip| has_ticked || vip.spread_check.needs_early_test_packets());
             due.retain(|vip| self.takes_part_in_spread_check(*vip));
             let peers = due
                 .into_iter()
@@ -1282,7 +1286,7 @@ mod tests {
             is_routed: false,
             is_all_active: false,
             local_ports: [].into(),
-            inherited: Inherited::default(),
+            inherited: InheritedVip::default(),
         }
     }
 

@@ -32,12 +32,12 @@ pub struct GuardVip {
     pub local_ports: BTreeSet<u16>,
     /// The VIP's state that this guard process takes over from the previous one. At its start, the
     /// guard removes all addresses that this state doesn't cover.
-    pub inherited: Inherited,
+    pub inherited: InheritedVip,
 }
 
 /// The state of a VIP that a new guard takes over from the previous one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inherited {
+pub struct InheritedVip {
     /// The deadline and election term with which this node holds the VIP; `None` if it doesn't.
     pub hold: Option<InheritedHold>,
     /// The node doesn't hold the VIP, but keeps its addresses on the loopback interface for open
@@ -93,7 +93,7 @@ pub enum VipOrder {
     SetPeer(Option<Mac>),
     /// Reset these connections of local programs. The guard answers `Connections`, which can take
     /// long.
-    Reset(Reset),
+    Reset(ConnectionsToReset),
     /// Keep the route announced for a VIP that this node serves without holding it: until this
     /// time, or with `None` not any more. The guard sends no answer.
     Route { until: Option<Time> },
@@ -109,7 +109,7 @@ pub enum VipOrder {
 /// proxy's connections itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Reset {
+pub struct ConnectionsToReset {
     /// Reset the *stranded* clients: programs on this node that are connected to the VIP on another
     /// node. Now that this node has the address they would hang, because the kernel drops packets
     /// from the network whose source is one of its own addresses.
@@ -121,7 +121,7 @@ pub struct Reset {
     pub other_ports: bool,
 }
 
-impl Reset {
+impl ConnectionsToReset {
     /// Resets the connections of all local programs.
     pub const PROGRAMS: Self = Self {
         stranded: false,
@@ -130,7 +130,7 @@ impl Reset {
     };
 }
 
-impl std::ops::BitOrAssign for Reset {
+impl std::ops::BitOrAssign for ConnectionsToReset {
     fn bitor_assign(&mut self, other: Self) {
         self.stranded |= other.stranded;
         self.local_ports |= other.local_ports;
@@ -138,7 +138,7 @@ impl std::ops::BitOrAssign for Reset {
     }
 }
 
-impl std::ops::BitAnd for Reset {
+impl std::ops::BitAnd for ConnectionsToReset {
     type Output = Self;
 
     fn bitand(self, other: Self) -> Self {
@@ -221,7 +221,7 @@ pub enum Report {
     /// The VIPs' `local_ports` at which a client has completed a handshake within the last second.
     ServedPorts(Vec<std::net::SocketAddr>),
     /// Why the kernel refuses a part of the configuration; `None` when it accepts the part again.
-    Rejected(Part, Option<String>),
+    Rejected(OptionalKernelFeature, Option<String>),
     /// Why the guard keeps more privileges than it needs.
     Unconfined(String),
     /// A heartbeat: the guard works, but is busy or waits for the kernel.
@@ -238,7 +238,7 @@ pub enum Report {
 /// A part of the configuration that the guard puts into the kernel, and without which a node still
 /// holds its VIPs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Part {
+pub enum OptionalKernelFeature {
     /// The routes of `vip.routes`.
     Routes,
     /// The rules for `service.share_port`.
@@ -268,7 +268,7 @@ pub enum Part {
 /// The result of the spread check, in which a node sends test datagrams that a peer's kernel sends
 /// back: which sizes return. It shows whether a VIP's packets can pass between the two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reached {
+pub enum SpreadCheckResult {
     /// All test datagrams come back from the peer, also those that are as large as this node's MTU
     /// allows.
     ByAll,
@@ -340,10 +340,10 @@ pub enum VipReport {
     Gateway(Option<bool>),
     /// Whether the VIP's packets arrive here when the peer node passes them on (the spread check).
     /// The guard reports this as soon as it is known, and after each change.
-    Reached(Reached),
+    Reached(SpreadCheckResult),
     /// The guard has reset these kinds of the VIP's TCP connections, and this many connections of
     /// local programs remain.
-    Connections(Reset, u64),
+    Connections(ConnectionsToReset, u64),
     /// The guard has announced the VIP by gratuitous ARP or ND.
     Announced {
         /// How many addresses could not be announced: first IPv4, then IPv6.

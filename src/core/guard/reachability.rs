@@ -61,7 +61,7 @@ pub struct Network {
 /// gateways.
 #[derive(Debug, Clone, Default)]
 pub struct ReachabilityWatch {
-    interfaces: BTreeMap<InterfaceIndex, Reachability>,
+    interfaces: BTreeMap<InterfaceIndex, InterfaceReachability>,
     /// The MAC addresses of the cluster's nodes.
     nodes: BTreeSet<Mac>,
     /// What was last reported to the daemon about the gateways of each VIP.
@@ -132,7 +132,7 @@ impl ReachabilityWatch {
 
     /// Schedules the end of the current attempt to reach neighbours by ARP or ND: now, or as soon
     /// as they have had time to reply.
-    pub(super) fn schedule_end_of_attempt(&mut self, now: Time) {
+    pub(super) fn schedule_end_of_probe_attempt(&mut self, now: Time) {
         self.attempt_ends_at
             .get_or_insert(now.max(self.attempt_began_at + QUICK_ATTEMPT_TIME));
     }
@@ -140,7 +140,7 @@ impl ReachabilityWatch {
     /// Ends one attempt to reach the neighbours and gateways of all interfaces by ARP or ND.
     /// Returns the reports to the daemon about what has changed, and the requests of the next
     /// attempt.
-    pub(super) fn end_attempt(
+    pub(super) fn end_probe_attempt(
         &mut self,
         networks: &[Network],
         vips: &[GuardedVip],
@@ -184,13 +184,13 @@ impl ReachabilityWatch {
                     }
                 }
             }
-            if let Some(Answering(address)) = interface.end_attempt() {
+            if let Some(AnsweringNeighbour(address)) = interface.end_probe_attempt() {
                 actions.extend(own().map(|vip| report(vip, VipReport::Neighbour { address })));
             }
             if interface.silent == 1 {
                 actions.push(GuardAction::ReadRoutes);
             }
-            is_any_unclear |= interface.is_undecided();
+            is_any_unclear |= interface.are_neighbours_newly_silent();
             requests.extend(interface.neighbours_to_probe());
             actions.push(GuardAction::Ask(network.interface, requests));
         }
@@ -202,7 +202,7 @@ impl ReachabilityWatch {
 
 /// What the guard knows of the machines on one interface's network.
 #[derive(Debug, Clone, Default)]
-struct Reachability {
+struct InterfaceReachability {
     /// The known machines. The one from which a packet arrived last comes first.
     known: Vec<Neighbour>,
     /// The neighbour that gets the guard's regular ARP or ND requests, and that it reports to the
@@ -214,7 +214,7 @@ struct Reachability {
     /// requests.
     silent: u32,
     /// The result that was last reported to the daemon.
-    reported: Option<Answering>,
+    reported: Option<AnsweringNeighbour>,
     gateways: BTreeMap<IpAddr, Gateway>,
 }
 
@@ -236,7 +236,7 @@ impl Gateway {
 
 /// The result for an interface: the address of a machine that answers, or `None` if none does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Answering(Option<IpAddr>);
+struct AnsweringNeighbour(Option<IpAddr>);
 
 /// A machine on the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -249,7 +249,7 @@ struct Neighbour {
     heard: bool,
 }
 
-impl Reachability {
+impl InterfaceReachability {
     fn record_packet(&mut self, address: IpAddr, mac: Mac) {
         self.known.retain(|known| known.address != address);
         self.evict_oldest_neighbour_if_full();
@@ -360,7 +360,7 @@ impl Reachability {
 
     /// Ends one attempt to reach this interface's neighbours by ARP or ND. Returns the result for
     /// the daemon if it has changed.
-    fn end_attempt(&mut self) -> Option<Answering> {
+    fn end_probe_attempt(&mut self) -> Option<AnsweringNeighbour> {
         let heard = |address: Option<IpAddr>| {
             self.known
                 .iter()
@@ -390,7 +390,7 @@ impl Reachability {
         // At the start, the daemon gets no result until all machines had time to answer.
         let is_known =
             self.chosen.is_some() || self.silent >= SILENT_ATTEMPTS || self.reported.is_some();
-        let answering = Answering(self.chosen);
+        let answering = AnsweringNeighbour(self.chosen);
         (is_known && self.reported != Some(answering)).then(|| *self.reported.insert(answering))
     }
 
@@ -413,7 +413,7 @@ impl Reachability {
 
     /// Whether the interface's known neighbours have fallen silent only recently, so that the guard
     /// keeps sending them ARP or ND requests in quick succession.
-    fn is_undecided(&self) -> bool {
+    fn are_neighbours_newly_silent(&self) -> bool {
         !self.known.is_empty() && (1..QUICK_ATTEMPTS).contains(&self.silent)
     }
 }
@@ -429,7 +429,7 @@ mod tests {
     /// Ends a number of attempts in which these machines answer if they are asked. Returns all
     /// reports.
     fn run_attempts(
-        interface: &mut Reachability,
+        interface: &mut InterfaceReachability,
         count: u32,
         answering: &[IpAddr],
     ) -> Vec<Option<IpAddr>> {
@@ -444,8 +444,8 @@ mod tests {
             }
             reports.extend(
                 interface
-                    .end_attempt()
-                    .map(|Answering(neighbour)| neighbour),
+                    .end_probe_attempt()
+                    .map(|AnsweringNeighbour(neighbour)| neighbour),
             );
         }
         reports
@@ -453,22 +453,25 @@ mod tests {
 
     #[test]
     fn an_interface_reaches_a_machine_as_long_as_it_answers() {
-        let mut interface = Reachability::default();
+        let mut interface = InterfaceReachability::default();
         interface.record_packet(CLIENT, MAC);
         assert_eq!(run_attempts(&mut interface, 1, &[]), [Some(CLIENT)]);
         assert_eq!(run_attempts(&mut interface, 100, &[CLIENT]), []);
-        assert!(!interface.is_undecided());
+        assert!(!interface.are_neighbours_newly_silent());
         assert_eq!(run_attempts(&mut interface, SILENT_ATTEMPTS - 1, &[]), []);
-        assert!(interface.is_undecided());
+        assert!(interface.are_neighbours_newly_silent());
         assert_eq!(run_attempts(&mut interface, 1, &[]), [None]);
         assert_eq!(run_attempts(&mut interface, QUICK_ATTEMPTS, &[]), []);
-        assert!(!interface.is_undecided(), "the attempts slow down");
+        assert!(
+            !interface.are_neighbours_newly_silent(),
+            "the attempts slow down"
+        );
         assert_eq!(run_attempts(&mut interface, 2, &[CLIENT]), [Some(CLIENT)]);
     }
 
     #[test]
     fn when_the_chosen_machine_is_switched_off_another_one_takes_its_place() {
-        let mut interface = Reachability::default();
+        let mut interface = InterfaceReachability::default();
         interface.record_packet(CLIENT, MAC);
         interface.add_unconfirmed_neighbour(GATEWAY, None);
         assert_eq!(
@@ -483,14 +486,14 @@ mod tests {
 
     #[test]
     fn a_machine_that_another_node_reaches_is_asked_at_once() {
-        let mut interface = Reachability::default();
+        let mut interface = InterfaceReachability::default();
         assert_eq!(
             run_attempts(&mut interface, QUICK_ATTEMPTS, &[GATEWAY]),
             [None],
             "it knows no machine"
         );
         interface.add_neighbour_reported_by_peer(GATEWAY);
-        assert!(interface.is_undecided());
+        assert!(interface.are_neighbours_newly_silent());
         assert_eq!(run_attempts(&mut interface, 1, &[GATEWAY]), [Some(GATEWAY)]);
     }
 
@@ -505,7 +508,7 @@ mod tests {
 
     #[test]
     fn a_machine_that_turns_out_to_be_a_node_is_reported_no_longer() {
-        let mut interface = Reachability::default();
+        let mut interface = InterfaceReachability::default();
         interface.record_packet(CLIENT, MAC);
         assert_eq!(run_attempts(&mut interface, 1, &[]), [Some(CLIENT)]);
         interface.remove_cluster_nodes(&[MAC].into());
@@ -514,7 +517,7 @@ mod tests {
 
     #[test]
     fn the_number_of_known_machines_is_limited() {
-        let mut interface = Reachability::default();
+        let mut interface = InterfaceReachability::default();
         for host in 0..=255 {
             interface.record_packet(IpAddr::from([192, 0, 2, host]), MAC);
         }

@@ -32,7 +32,7 @@ impl Ring {
 
 /// How the holder spreads a VIP's new connections over the nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Shares {
+pub struct ConnectionShares {
     /// With `active = "all"`: the nodes that get equal shares of the new connections, sorted. Empty
     /// if a router spreads the connections instead.
     pub nodes: Vec<Mac>,
@@ -43,7 +43,7 @@ pub struct Shares {
     pub is_by_source: bool,
 }
 
-impl Shares {
+impl ConnectionShares {
     /// Assigns each hash bucket to a node; empty without nodes. The shares differ by one bucket at
     /// most, and when a node comes or goes, few buckets of the others move (Eisenbud and others:
     /// Maglev, NSDI 2016, section 3.4).
@@ -85,9 +85,9 @@ mod tests {
     use super::*;
 
     fn buckets(nodes: u8) -> Vec<Mac> {
-        Shares {
+        ConnectionShares {
             nodes: (0..nodes).map(|n| Mac([2, 0, 0, 0, 0, n])).collect(),
-            ..Shares::default()
+            ..ConnectionShares::default()
         }
         .assign_hash_buckets()
     }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::protocol::Reached;
+use super::protocol::SpreadCheckResult;
 use crate::model::Mac;
 
 /// The spread check, which tests whether packets that a peer passes on arrive here, fails after
@@ -25,7 +25,7 @@ pub(super) struct SpreadCheck {
     pub(super) peer: Option<Mac>,
     attempts: u32,
     misses: u32,
-    reported: Option<Reached>,
+    reported: Option<SpreadCheckResult>,
 }
 
 impl SpreadCheck {
@@ -38,20 +38,23 @@ impl SpreadCheck {
 
     /// Whether the next test datagrams should be sent before the regular interval has passed,
     /// because the peer is new and there is no result yet.
-    pub(super) fn needs_quick_attempt(&self) -> bool {
+    pub(super) fn needs_early_test_packets(&self) -> bool {
         self.peer.is_some() && self.reported.is_none() && self.attempts < QUICK_ATTEMPTS
     }
 
     /// Records which test datagrams the peer has sent back in one attempt. Returns the check's
     /// overall result if that has changed.
-    pub(super) fn record_attempt(&mut self, reached: Reached) -> Option<Reached> {
-        if reached == Reached::ByAll {
+    pub(super) fn record_returned_test_packets(
+        &mut self,
+        reached: SpreadCheckResult,
+    ) -> Option<SpreadCheckResult> {
+        if reached == SpreadCheckResult::ByAll {
             self.misses = 0;
-        } else if !self.needs_quick_attempt() {
+        } else if !self.needs_early_test_packets() {
             self.misses = self.misses.saturating_add(1);
         }
         self.attempts = self.attempts.saturating_add(1);
-        let is_known = reached == Reached::ByAll || self.misses >= MISSES;
+        let is_known = reached == SpreadCheckResult::ByAll || self.misses >= MISSES;
         let is_new = is_known && self.reported != Some(reached);
         let verdict = is_new.then_some(reached);
         self.reported = verdict.or(self.reported);
@@ -61,7 +64,7 @@ impl SpreadCheck {
 
 /// Whether the host's firewall lets out the packets of one IP version that this node passes on.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct RingPackets {
+pub(super) struct PassedOnPackets {
     /// How many periodic checks have found that this node passed packets on, but that none left the
     /// host. The count restarts when a packet leaves, or the node stops passing packets on.
     pub(super) misses: u32,
@@ -70,7 +73,7 @@ pub(super) struct RingPackets {
     pub(super) is_reported: bool,
 }
 
-impl RingPackets {
+impl PassedOnPackets {
     /// Whether the host's firewall drops the packets that this node passes on to other nodes. That
     /// takes two checks in which none has left, because one can miss a packet that is still on its
     /// way.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::protocol::{GuardVip, Inherited, InheritedHold, Reset, VipReport};
+use super::protocol::{ConnectionsToReset, GuardVip, InheritedHold, InheritedVip, VipReport};
 use super::ring::Ring;
 use super::spread_check::SpreadCheck;
 use crate::model::timing::FENCE_MARGIN;
@@ -95,7 +95,7 @@ pub struct GuardedVip {
 
 impl GuardedVip {
     pub(super) fn new(config: GuardVip, leased_until: Time, now: Time) -> Self {
-        let Inherited {
+        let InheritedVip {
             hold,
             is_hidden,
             ring,
@@ -141,17 +141,19 @@ impl GuardedVip {
     /// Whether the VIP needs the firewall rules that pass packets of unknown connections between
     /// nodes. It does while it drains, here or on other nodes, and just after it has left this
     /// node.
-    pub fn needs_ring_rules(&self) -> bool {
-        self.is_hidden || self.left_at.is_some() || self.ring_position().next.is_some()
+    pub fn needs_rules_to_pass_on_packets(&self) -> bool {
+        self.is_hidden
+            || self.left_at.is_some()
+            || self.place_in_packet_passing_ring().next.is_some()
     }
 
     /// The kinds of TCP connections in the daemon's order `reset` that may be reset in the VIP's
     /// present state. Local clients of the VIP are reset only while this node has the addresses,
     /// because otherwise their connections to the holder still work. Local servers' connections are
     /// not reset while this node holds the VIP, because such an order is from before the takeover.
-    pub fn applicable_resets(&self, reset: Reset) -> Reset {
+    pub fn applicable_resets(&self, reset: ConnectionsToReset) -> ConnectionsToReset {
         reset
-            & Reset {
+            & ConnectionsToReset {
                 stranded: self.has_hold() || self.is_hidden,
                 local_ports: !self.has_hold(),
                 other_ports: !self.has_hold(),
@@ -160,7 +162,7 @@ impl GuardedVip {
 
     /// This node's place in the VIP's ring, the chain of nodes that pass each other the packets of
     /// their connections. A node that neither holds nor drains the VIP is in no ring.
-    pub fn ring_position(&self) -> Ring {
+    pub fn place_in_packet_passing_ring(&self) -> Ring {
         if self.hold.is_some() || self.is_hidden {
             self.ring
         } else {
@@ -196,7 +198,7 @@ impl GuardedVip {
     }
 
     /// Starts the series of gratuitous ARP or ND announcements again if this node holds the VIP;
-    /// see [`Announcements::restart_series`].
+    /// see [`GratuitousAnnouncements::restart_series`].
     pub(super) fn announce_again(&mut self, restart: bool, now: Time) {
         self.hold
             .iter_mut()
@@ -267,7 +269,7 @@ impl GuardedVip {
     /// Records that the fence (the packet filter for hung nodes) has blocked the VIP although the
     /// daemon keeps renewing it. Returns whether that has happened so often that the fence should
     /// be suspended.
-    pub(super) fn record_fence_block(&mut self, now: Time) -> bool {
+    pub(super) fn record_unexpected_fence_block(&mut self, now: Time) -> bool {
         record_and_count_recent(&mut self.blocks, BLOCK_PERIOD, now) >= MAX_BLOCKS
     }
 }
@@ -302,7 +304,7 @@ pub(super) struct Hold {
     pub(super) may_be_closed: bool,
     /// The election term in which this node holds the VIP.
     pub(super) term: u32,
-    pub(super) announcements: Announcements,
+    pub(super) announcements: GratuitousAnnouncements,
     /// Until when the kernel surely keeps the addresses without another renewal.
     leased_until: Time,
     /// How many checks in a row have found that the fence (the packet filter for hung nodes) drops
@@ -315,7 +317,7 @@ impl Hold {
     /// and keeps them until `leased_until`.
     pub(super) fn new(ordered_until: Time, term: u32, leased_until: Time, now: Time) -> Self {
         let until = ordered_until.min(leased_until);
-        let announcements = Announcements::start(now);
+        let announcements = GratuitousAnnouncements::start(now);
         let fence_closes_at = ordered_until + FENCE_MARGIN;
         Self {
             until,
@@ -345,7 +347,7 @@ impl Hold {
     /// Starts the gratuitous ARP or ND announcements after the kernel has added the VIP's
     /// addresses, and returns the report for the daemon.
     pub(super) fn confirm_addresses_added(&mut self, now: Time) -> VipReport {
-        self.announcements = Announcements::start(now);
+        self.announcements = GratuitousAnnouncements::start(now);
         self.to_held_report()
     }
 
@@ -398,7 +400,7 @@ impl Hold {
 
 /// The schedule of a held VIP's gratuitous ARP or ND announcements.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Announcements {
+pub(super) struct GratuitousAnnouncements {
     series_started: Time,
     sent_in_series: usize,
     next_at: Time,
@@ -406,7 +408,7 @@ pub(super) struct Announcements {
     is_first: bool,
 }
 
-impl Announcements {
+impl GratuitousAnnouncements {
     /// The schedule of gratuitous ARP or ND announcements after a takeover at `now`. The first one
     /// is due at once.
     pub(super) fn start(now: Time) -> Self {
@@ -534,7 +536,7 @@ mod tests {
 
     #[test]
     fn a_vip_is_announced_after_0_10_and_100_ms_and_1_and_5_s_and_then_every_minute() {
-        let mut announcements = Announcements::start(START);
+        let mut announcements = GratuitousAnnouncements::start(START);
         let mut times = Vec::new();
         for _ in 0..8 {
             let at = announcements.next_due_at();
@@ -550,7 +552,7 @@ mod tests {
 
     #[test]
     fn a_series_of_announcements_is_repeated_at_most_every_second() {
-        let mut announcements = Announcements::start(START);
+        let mut announcements = GratuitousAnnouncements::start(START);
         announcements.record_sent(START);
         announcements.restart_series(false, after(5));
         assert_eq!(
@@ -568,7 +570,7 @@ mod tests {
 
     #[test]
     fn a_series_that_is_started_anew_begins_immediately() {
-        let mut announcements = Announcements::start(START);
+        let mut announcements = GratuitousAnnouncements::start(START);
         announcements.record_sent(START);
         announcements.restart_series(true, after(2));
         assert_eq!(announcements.next_due_at(), after(2));

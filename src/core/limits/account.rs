@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::division::{Party, divide_limit};
+use super::division::{NodeDemand, divide_limit};
 use crate::model::{BackendLoad, BackendShare, LoadReport, MemberId, ServiceId, Time};
 
 /// How long a node has to advertise a reservation before its share of a backend's connection limit
@@ -22,7 +22,7 @@ const PRECEDENCE_TIME: Duration = Duration::from_secs(30);
 
 /// Another node that shares the connection limit of a backend's address with this node.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Peer {
+pub(super) struct LimitPeer {
     pub(super) id: MemberId,
     pub(super) serves: bool,
     /// The connections and the reservation that the other node advertises for the backend's
@@ -33,7 +33,7 @@ pub(super) struct Peer {
 /// Whether this node gets the new clients of a service, alone or together with other nodes. That
 /// decides how fast it may take a share of the backends' connection limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(super) enum Role {
+pub(super) enum TrafficRole {
     /// The node has just started, and other nodes may run that it hasn't received yet.
     #[default]
     Starting,
@@ -45,7 +45,7 @@ pub(super) enum Role {
     Alone,
 }
 
-impl Role {
+impl TrafficRole {
     fn gets_new_clients(self) -> bool {
         matches!(self, Self::OneOfSeveral | Self::Alone)
     }
@@ -55,7 +55,7 @@ impl Role {
 /// that has a connection limit or whose service uses `leastconn`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Account {
+pub(super) struct EndpointLimitAccount {
     pub(super) service: ServiceId,
     /// The backend's connection limit according to this node: from its configuration file, or from
     /// the backend's agent check.
@@ -72,7 +72,7 @@ pub(super) struct Account {
     /// The history of this node's advertised reservations. An entry `(since, n)` means that it has
     /// reserved at least `n` connections ever since that time. Times and numbers both ascend.
     notices: Vec<(Time, u32)>,
-    role: Role,
+    role: TrafficRole,
     /// This node's position in the queue of nodes that take turns at a limit that is too low for
     /// all of them, or 0 outside that queue; see [`LoadReport::turn`].
     turn: u32,
@@ -84,7 +84,7 @@ pub(super) struct Account {
     precedence_until: Option<Time>,
 }
 
-impl Account {
+impl EndpointLimitAccount {
     /// Records this node's open connections and waiting clients at the backend's address. The proxy
     /// has counted them while it had the present share of the limit.
     pub(super) fn record_load(&mut self, load: BackendLoad) {
@@ -99,19 +99,19 @@ impl Account {
         let since = self.notices.get(kept).map_or(now, |(since, _)| *since);
         self.notices.truncate(kept);
         self.notices.push((since, reserved));
-        let due = self.count_matured_reservations(now);
+        let due = self.count_reservations_known_to_peers(now);
         self.notices.drain(..due.saturating_sub(1));
     }
 
-    fn count_matured_reservations(&self, now: Time) -> usize {
+    fn count_reservations_known_to_peers(&self, now: Time) -> usize {
         self.notices
             .partition_point(|(since, _)| *since + NOTICE_TIME <= now)
     }
 
     /// The highest number of connections that this node has advertised as reserved during the whole
     /// last `NOTICE_TIME`. The other nodes have had time to learn of that reservation.
-    fn matured_reservation(&self, now: Time) -> u32 {
-        let due = &self.notices[..self.count_matured_reservations(now)];
+    fn reservation_known_to_peers(&self, now: Time) -> u32 {
+        let due = &self.notices[..self.count_reservations_known_to_peers(now)];
         due.last().map_or(0, |(_, level)| *level)
     }
 
@@ -120,11 +120,11 @@ impl Account {
     pub(super) fn update_share(
         &mut self,
         me: MemberId,
-        role: Role,
-        peers: &[Peer],
+        role: TrafficRole,
+        peers: &[LimitPeer],
         now: Time,
     ) -> Option<LoadReport> {
-        let open = |peer: &Peer| peer.report.load.open;
+        let open = |peer: &LimitPeer| peer.report.load.open;
         self.share.elsewhere = saturating_sum(peers.iter().map(open));
         self.share.draining = saturating_sum(peers.iter().filter(|peer| !peer.serves).map(open));
         if std::mem::replace(&mut self.role, role).gets_new_clients() && !role.gets_new_clients() {
@@ -148,16 +148,18 @@ impl Account {
         let limits = peers.iter().map(|peer| peer.report.limit);
         let limit = limits.filter(|limit| *limit > 0).fold(own_limit, u32::min);
         self.limit = Some(limit);
-        self.update_turn(me, peers, now);
+        self.update_place_in_node_queue(me, peers, now);
         let target = self.target_share(limit, me, peers);
         let unreserved = limit.saturating_sub(saturating_sum(
             peers.iter().map(|peer| peer.report.reserved),
         ));
         let available = match role {
-            Role::Starting => 0,
+            TrafficRole::Starting => 0,
             // Each other node gives notice before it takes room, so one node needs none.
-            Role::Alone => unreserved,
-            Role::Standby | Role::OneOfSeveral => unreserved.min(self.matured_reservation(now)),
+            TrafficRole::Alone => unreserved,
+            TrafficRole::Standby | TrafficRole::OneOfSeveral => {
+                unreserved.min(self.reservation_known_to_peers(now))
+            }
         };
         // The others can have too many connections after a partition, or after the limit was
         // lowered.
@@ -173,8 +175,11 @@ impl Account {
             has_oldest_clients: self.precedence_until.is_some(),
             turn: self.turn,
         };
-        let is_asked = reserved > 0 && peers.iter().any(|peer| needs_peer_reports(&peer.report));
-        (needs_peer_reports(&report) || is_asked).then_some(report)
+        let is_asked = reserved > 0
+            && peers
+                .iter()
+                .any(|peer| sender_needs_peer_load_reports(&peer.report));
+        (sender_needs_peer_load_reports(&report) || is_asked).then_some(report)
     }
 
     /// Sets this node's share of the backend's connection limit to zero, so that other nodes can
@@ -186,19 +191,19 @@ impl Account {
 
     /// The number of connections that this node should get in a fair division of the backend's
     /// `limit` among itself and its `peers`.
-    fn target_share(&self, limit: u32, me: MemberId, peers: &[Peer]) -> u32 {
+    fn target_share(&self, limit: u32, me: MemberId, peers: &[LimitPeer]) -> u32 {
         let serves = self.role.gets_new_clients();
-        if self.role == Role::Starting || !serves && self.load.waiting == 0 {
+        if self.role == TrafficRole::Starting || !serves && self.load.waiting == 0 {
             return 0;
         }
-        let own = Party {
+        let own = NodeDemand {
             load: self.load,
             serves,
             has_oldest_clients: self.precedence_until.is_some(),
         };
         let mut parties = vec![(queue_position(self.turn, me), own)];
-        for Peer { id, serves, report } in peers {
-            let party = Party {
+        for LimitPeer { id, serves, report } in peers {
+            let party = NodeDemand {
                 load: report.load,
                 serves: *serves,
                 has_oldest_clients: report.has_oldest_clients,
@@ -215,13 +220,13 @@ impl Account {
     /// limit. The node joins the queue when a client waits, and leaves it with its last client.
     /// After its turn it goes to the end, if a node behind it has waiting clients and no share at
     /// all.
-    fn update_turn(&mut self, me: MemberId, peers: &[Peer], now: Time) {
+    fn update_place_in_node_queue(&mut self, me: MemberId, peers: &[LimitPeer], now: Time) {
         if self.share.places == 0 || self.turn == 0 {
             self.turn_began_at = None;
         } else {
             self.turn_began_at.get_or_insert(now);
         }
-        let starves = |peer: &Peer| {
+        let starves = |peer: &LimitPeer| {
             let is_behind =
                 queue_position(peer.report.turn, peer.id) > queue_position(self.turn, me);
             is_behind && peer.report.load.waiting > 0 && peer.report.reserved == 0
@@ -250,16 +255,16 @@ impl Account {
         } else if self.own_limit.is_none() {
             false
         } else if reserved(now) > reserved(before) {
-            self.role == Role::Alone || self.load.waiting > 0
+            self.role == TrafficRole::Alone || self.load.waiting > 0
         } else {
-            reserved(now) < reserved(before) && self.role == Role::Standby
+            reserved(now) < reserved(before) && self.role == TrafficRole::Standby
         }
     }
 }
 
 /// Whether the sender of a report about a backend needs the reservations of all other nodes: it has
 /// open or waiting clients there, or its share of the limit is about to change.
-fn needs_peer_reports(report: &LoadReport) -> bool {
+fn sender_needs_peer_load_reports(report: &LoadReport) -> bool {
     report.load.open_and_waiting() > 0 || report.is_changing
 }
 

@@ -13,13 +13,13 @@ use crate::model::{BackendLoad, BackendLoads, BackendShare, BackendShares, Endpo
 
 /// The clients and the connection allowance of an old daemon, which still serves its connections
 /// after an upgrade, for each address of a backend at which it has any.
-pub type OldLoads = BTreeMap<EndpointId, OldLoad>;
+pub type OldDaemonLoads = BTreeMap<EndpointId, OldDaemonLoad>;
 
 /// The clients and the connection allowance, at one address of a backend, of an old daemon that
 /// still serves its connections after an upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct OldLoad {
+pub struct OldDaemonLoad {
     /// The open connections and the waiting clients that the old daemon of an upgrade has at the
     /// backend's address.
     pub load: BackendLoad,
@@ -28,7 +28,7 @@ pub struct OldLoad {
     pub places: u32,
 }
 
-impl OldLoad {
+impl OldDaemonLoad {
     /// The most connections that the old daemon of an upgrade can have at the backend until its
     /// allowance (`places`) grows.
     fn max_open_connections(self) -> u32 {
@@ -58,8 +58,8 @@ pub fn shrink_shares_to_demand(shares: &mut BackendShares, loads: &BackendLoads)
 /// Builds the report that the old daemon of an upgrade sends to the running one: its clients
 /// (`loads`) at each backend, and the `shares` of the connection limits that it had while it
 /// counted them.
-pub fn build_old_daemon_report(shares: &BackendShares, loads: &BackendLoads) -> OldLoads {
-    let mut report = OldLoads::new();
+pub fn build_old_daemon_report(shares: &BackendShares, loads: &BackendLoads) -> OldDaemonLoads {
+    let mut report = OldDaemonLoads::new();
     for (endpoint, load) in loads {
         report.entry(*endpoint).or_default().load = *load;
     }
@@ -71,8 +71,8 @@ pub fn build_old_daemon_report(shares: &BackendShares, loads: &BackendLoads) -> 
 
 /// The shares of the backends' connection limits that the old daemon of an upgrade has, according
 /// to its report `old`.
-pub fn shares_of_old_daemon(old: &OldLoads) -> BackendShares {
-    let share = |one: &OldLoad| BackendShare {
+pub fn shares_of_old_daemon(old: &OldDaemonLoads) -> BackendShares {
+    let share = |one: &OldDaemonLoad| BackendShare {
         places: one.places,
         ..BackendShare::default()
     };
@@ -81,7 +81,10 @@ pub fn shares_of_old_daemon(old: &OldLoads) -> BackendShares {
 
 /// The shares of the backends' connection limits that are left for the running daemon: the shares
 /// of the whole `node`, minus what its `old` daemons from before upgrades still need.
-pub fn shares_of_running_daemon(node: &BackendShares, old: &[&mut OldLoads]) -> BackendShares {
+pub fn shares_of_running_daemon(
+    node: &BackendShares,
+    old: &[&mut OldDaemonLoads],
+) -> BackendShares {
     let mut shares = node.clone();
     for (endpoint, one) in old.iter().flat_map(|daemon| daemon.iter()) {
         let share = shares.entry(*endpoint).or_default();
@@ -99,7 +102,7 @@ pub fn shares_of_running_daemon(node: &BackendShares, old: &[&mut OldLoads]) -> 
 pub fn allot_shares_to_old_daemons(
     node: &BackendShares,
     running: BackendLoads,
-    old: &mut [&mut OldLoads],
+    old: &mut [&mut OldDaemonLoads],
 ) -> BackendLoads {
     let mut loads = running;
     for (endpoint, one) in old.iter().flat_map(|daemon| daemon.iter()) {

@@ -4,7 +4,7 @@ use crate::model::BackendLoad;
 
 /// One node's demand in the division of a backend's connection limit among the nodes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Party {
+pub(super) struct NodeDemand {
     pub(super) load: BackendLoad,
     /// The node gets new clients. So it also gets a part of the limit that no present client needs.
     pub(super) serves: bool,
@@ -19,7 +19,7 @@ pub(super) struct Party {
 /// The demands are met in a max-min fair way, as far as the open connections leave room. A node
 /// with more than its fair part gets less than it has open, so its next free places go to the
 /// others.
-pub(super) fn divide_limit(limit: u32, parties: &[Party]) -> Vec<u32> {
+pub(super) fn divide_limit(limit: u32, parties: &[NodeDemand]) -> Vec<u32> {
     // One queue serves its oldest clients first. A former holder with a pool of connections would
     // otherwise be above its fair part, and its waiting clients would time out.
     let oldest = parties.iter().map(|one| {
@@ -37,7 +37,7 @@ pub(super) fn divide_limit(limit: u32, parties: &[Party]) -> Vec<u32> {
     let ranges: Vec<_> = open.zip(fair.iter().copied()).collect();
     let used = water_fill(limit, &ranges);
     let unused = used.iter().fold(limit, |rest, n| rest.saturating_sub(*n));
-    let takes_unused = |one: &Party| (0, if one.serves { unused } else { 0 });
+    let takes_unused = |one: &NodeDemand| (0, if one.serves { unused } else { 0 });
     let takers: Vec<_> = parties.iter().map(takes_unused).collect();
     let extra = water_fill(unused, &takers);
     let share = |at: usize| used[at].min(fair[at]) + extra[at];
@@ -77,7 +77,7 @@ mod tests {
 
     /// Each node is given by its open connections, its waiting clients, and whether it serves.
     fn shares<const N: usize>(limit: u32, nodes: [(u32, u32, bool); N]) -> Vec<u32> {
-        let party = |(open, waiting, serves)| Party {
+        let party = |(open, waiting, serves)| NodeDemand {
             load: BackendLoad { open, waiting },
             serves,
             has_oldest_clients: false,

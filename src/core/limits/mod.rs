@@ -33,14 +33,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use self::daemons::{
-    OldLoad, OldLoads, allot_shares_to_old_daemons, build_old_daemon_report, shares_of_old_daemon,
-    shares_of_running_daemon, shrink_shares_to_demand,
+    OldDaemonLoad, OldDaemonLoads, allot_shares_to_old_daemons, build_old_daemon_report,
+    shares_of_old_daemon, shares_of_running_daemon, shrink_shares_to_demand,
 };
 
-use self::account::{Account, Peer, Role};
+use self::account::{EndpointLimitAccount, LimitPeer, TrafficRole};
 use crate::event::{Effects, Output};
 use crate::local::{Context, NodeState};
-use crate::members::Advertising;
+use crate::members::MemberWithVipEntry;
 use crate::model::{
     BackendLoads, BackendShare, BackendShares, Balance, EndpointId, LoadReports, MemberId,
     ServiceId, ServiceSettings, Time, VipState,
@@ -76,8 +76,8 @@ pub struct LimitUse {
 /// This node's shares of the cluster-wide connection limits of all backends, and the state from
 /// which it calculates them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Limits {
-    accounts: BTreeMap<EndpointId, Account>,
+pub(crate) struct ConnectionLimits {
+    accounts: BTreeMap<EndpointId, EndpointLimitAccount>,
     /// The addresses of backends whose connection counts the nodes exchange: those that mean the
     /// same server on all nodes, as far as advertisements have room for them.
     shared: BTreeSet<EndpointId>,
@@ -108,7 +108,7 @@ pub(crate) struct Limits {
 /// them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct ServiceNodes {
-    role: Role,
+    role: TrafficRole,
     /// The other nodes that may have connections to the service's backends, each with whether it
     /// gets new clients.
     members: Vec<(MemberId, bool)>,
@@ -117,9 +117,9 @@ struct ServiceNodes {
 /// This node's share of the connection limit and its related state for each address of a backend,
 /// as an upgrade passes them to the new daemon.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct SavedLimits(Vec<(EndpointId, Account)>);
+pub(crate) struct SavedLimits(Vec<(EndpointId, EndpointLimitAccount)>);
 
-impl Limits {
+impl ConnectionLimits {
     pub(crate) fn save(&self) -> SavedLimits {
         SavedLimits(self.accounts.clone().into_iter().collect())
     }
@@ -142,7 +142,7 @@ impl Limits {
 
     /// Makes the next call of `update` rebuild the list of limited backends, because the settings
     /// have changed.
-    pub(crate) fn schedule_rebuild(&mut self) {
+    pub(crate) fn schedule_rebuild_of_accounts(&mut self) {
         self.list_at = Some(Time::ZERO);
     }
 
@@ -166,16 +166,18 @@ impl Limits {
     /// When [`update`](Self::update) has to be called next: to count the proxy's clients, or to
     /// follow a change of the backends.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        let count_at = self.needs_frequent_counts().then(|| self.next_count_at());
+        let count_at = self
+            .needs_frequent_connection_counts()
+            .then(|| self.next_connection_count_at());
         count_at.into_iter().chain(self.list_at).min()
     }
 
-    fn needs_frequent_counts(&self) -> bool {
+    fn needs_frequent_connection_counts(&self) -> bool {
         self.has_limit || !self.reports.is_empty()
     }
 
-    fn next_count_at(&self) -> Time {
-        if self.needs_frequent_counts() {
+    fn next_connection_count_at(&self) -> Time {
+        if self.needs_frequent_connection_counts() {
             self.counted_at + COUNT_INTERVAL
         } else {
             self.counted_at + SLOW_COUNT_INTERVAL
@@ -212,9 +214,9 @@ impl Limits {
         // nodes that would mean a calculation for each advertisement.
         let mut is_due = is_listed
             || has_count && (self.has_other_loads || has_reports)
-            || self.has_other_loads && has_role(Role::Alone);
-        let mut counts = now >= self.next_count_at();
-        if is_listed || has_other_nodes || has_role(Role::Starting) {
+            || self.has_other_loads && has_role(TrafficRole::Alone);
+        let mut counts = now >= self.next_connection_count_at();
+        if is_listed || has_other_nodes || has_role(TrafficRole::Starting) {
             let nodes = self.nodes_by_service(vips, &node.context(now));
             if nodes != self.nodes {
                 self.nodes = nodes;
@@ -302,9 +304,9 @@ impl Limits {
         let me = node.settings.me;
         for (endpoint, account) in &mut self.accounts {
             if !self.shared.contains(endpoint) {
-                account.update_share(me, Role::Alone, &[], now);
+                account.update_share(me, TrafficRole::Alone, &[], now);
             } else if let Some(nodes) = self.nodes.get(&account.service) {
-                let key = endpoint.short_hash();
+                let key = endpoint.hash_for_advertisement();
                 peers.clear();
                 peers.extend(nodes.members.iter().filter_map(|&(id, serves)| {
                     let reports = &node
@@ -314,11 +316,11 @@ impl Limits {
                         .extension
                         .backend_loads;
                     let report = reports.get(&key).copied().unwrap_or_default();
-                    Some(Peer { id, serves, report })
+                    Some(LimitPeer { id, serves, report })
                 }));
                 let mut report = account.update_share(me, nodes.role, &peers, now);
                 let backend = node.services.backend(endpoint.backend);
-                if backend.is_some_and(|(_, backend)| backend.is_lost()) {
+                if backend.is_some_and(|(_, backend)| backend.is_down_here_but_up_on_peer()) {
                     // The connections can't even be closed, and would keep their places from the
                     // nodes that reach the backend until `timeout.server`.
                     account.give_up_share();
@@ -353,7 +355,7 @@ impl Limits {
         }
         node.backend_loads.clone_from(&self.reports);
         for (endpoint, account) in &mut self.accounts {
-            let report = self.reports.get(&endpoint.short_hash());
+            let report = self.reports.get(&endpoint.hash_for_advertisement());
             account.record_advertised_reservation(report.map_or(0, |report| report.reserved), now);
         }
     }
@@ -393,7 +395,7 @@ impl VipNodes {
         }
         let terms = members.holders(own.id()).map(|holder| holder.vip.term);
         let latest_term = terms.chain(holds.then(|| own.term())).max();
-        for Advertising { id, member, vip } in members.advertising_vip(own.id()) {
+        for MemberWithVipEntry { id, member, vip } in members.advertising_vip(own.id()) {
             let holds = vip.state == VipState::Active;
             if holds && !member.is_alive(now) && Some(vip.term) < latest_term {
                 nodes.replaced.insert(id);
@@ -422,13 +424,13 @@ impl ServiceNodes {
             }
         }
         let role = if !context.node.readiness.is_gossip_synced() {
-            Role::Starting
+            TrafficRole::Starting
         } else if !serves(context.me, context.node.stop.is_some()) {
-            Role::Standby
+            TrafficRole::Standby
         } else if members.iter().any(|(_, serves)| *serves) {
-            Role::OneOfSeveral
+            TrafficRole::OneOfSeveral
         } else {
-            Role::Alone
+            TrafficRole::Alone
         };
         Self { role, members }
     }

@@ -23,7 +23,7 @@ type Digest = [u8; 8];
 /// A generation is a logical clock: the file with the higher one was reloaded later.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Files {
+pub(crate) struct ConfigGenerations {
     /// The digest of this node's configuration file. `None` in the saved state of a daemon of
     /// version 0.6.0.
     own: Option<Digest>,
@@ -32,7 +32,7 @@ pub(crate) struct Files {
     known: Vec<FileGeneration>,
 }
 
-impl Files {
+impl ConfigGenerations {
     /// Records the digest of the configuration file that this node runs. Only a reload of a
     /// different text makes a file the newest one, also a reload back to an earlier text. A start
     /// doesn't.
@@ -117,8 +117,8 @@ mod tests {
     use super::*;
 
     /// A node that starts with the first file, and reloads the others. Each letter is a file.
-    fn after(files: &str) -> Files {
-        let mut known = Files::default();
+    fn after(files: &str) -> ConfigGenerations {
+        let mut known = ConfigGenerations::default();
         files
             .bytes()
             .for_each(|file| known.record_own_config([file; 8]));

@@ -9,12 +9,14 @@ mod transfers;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use self::files::Files;
+pub(crate) use self::files::ConfigGenerations;
 pub(crate) use self::readiness::Readiness;
-pub(crate) use self::results::{IndicatorResults, IndicatorStreak, REPETITION_TIME, Sample};
+pub(crate) use self::results::{
+    IndicatorResults, IndicatorSample, IndicatorStreak, REPETITION_TIME,
+};
 
 use self::readiness::ReadinessFacts;
-use self::transfers::TransferWait;
+use self::transfers::ConnectionSyncWait;
 use crate::election::quorum::Quorum;
 use crate::event::{Effects, Output};
 use crate::members::{Member, Members, Roster};
@@ -23,7 +25,7 @@ use crate::model::{
     AdminState, LoadReports, MemberId, Overrides, Resignation, ServiceSettings, Settings, Time,
     VipSettings,
 };
-use crate::path_checks::Paths;
+use crate::path_checks::PathCheckResults;
 use crate::services::{Peers, Service, Services};
 
 /// The longest time that a stopping node waits for connections to end.
@@ -82,11 +84,11 @@ pub(crate) struct NodeState {
     /// This node's connections and reservations at backends with a limit or with `leastconn`, as it
     /// advertises them; see [`Extension::backend_loads`](crate::Extension::backend_loads).
     pub(crate) backend_loads: LoadReports,
-    pub(crate) files: Files,
+    pub(crate) files: ConfigGenerations,
     pub(crate) services: Services,
     pub(crate) readiness: Readiness,
-    pub(crate) transfers: TransferWait,
-    pub(crate) paths: Paths,
+    pub(crate) transfers: ConnectionSyncWait,
+    pub(crate) paths: PathCheckResults,
     pub(crate) results: IndicatorResults,
     /// The sequence number of the last advertisement.
     pub(crate) sequence: u64,
@@ -112,7 +114,7 @@ impl NodeState {
         let timing = settings.timing();
         let services = Services::new(&settings);
         let vips = std::mem::take(&mut settings.vips);
-        let mut files = Files::default();
+        let mut files = ConfigGenerations::default();
         files.record_own_config(settings.config);
         let node = Self {
             timing,
@@ -132,8 +134,8 @@ impl NodeState {
             files,
             services,
             readiness: Readiness::new(settings.expected_peers, timing, settings.sync_timeout, now),
-            transfers: TransferWait::default(),
-            paths: Paths::default(),
+            transfers: ConnectionSyncWait::default(),
+            paths: PathCheckResults::default(),
             results: IndicatorResults::default(),
             sequence: 0,
             fence_closes_at: now,
@@ -214,7 +216,7 @@ impl NodeState {
                 0
             },
             peers_gone: members.are_all_unresponsive(now),
-            peers_lost: members.are_all_gone_and_any_vanished(now),
+            peers_lost: members.are_all_gone_and_any_fell_silent(now),
             backends_reached: services.reaches_any_backend(),
             backends_failed: services.has_failed_backend(),
         };
@@ -234,7 +236,7 @@ impl NodeState {
     /// Records that a node of an incompatible version has sent a message that this version can't
     /// read. That node counts as running for a little more than five advertisement intervals, the
     /// longest pause between its messages.
-    pub(crate) fn record_other_version(&mut self, now: Time) {
+    pub(crate) fn record_message_of_incompatible_version(&mut self, now: Time) {
         self.other_version_until = now + self.timing.interval * 5 + OTHER_VERSION_MARGIN;
     }
 
@@ -253,7 +255,7 @@ impl NodeState {
     /// The first moment after `time` at which all VIPs need a decision without an input. For
     /// example, a member has been silent for too long, the fence closes, a measured result counts
     /// as confirmed, or this node begins to vote or may rebalance again.
-    pub(crate) fn next_shared_deadline(&self, time: Time) -> Option<Time> {
+    pub(crate) fn next_deadline_for_all_vips(&self, time: Time) -> Option<Time> {
         let timeouts = self
             .members
             .iter()
@@ -293,7 +295,7 @@ impl NodeState {
 
     /// Whether only one of this node and a member has learned of a backend's drain, or of its end.
     /// Their backends can't be compared meanwhile.
-    pub(crate) fn has_other_drains_than(&self, member: &Member) -> bool {
+    pub(crate) fn drained_backends_differ_from(&self, member: &Member) -> bool {
         let theirs = member.advertisement();
         self.has_same_config(member) && theirs.extension.drained_backends != self.drained_backends
     }

@@ -166,7 +166,9 @@ impl Readiness {
         update_lost_at(&mut self.backends_lost_at, backends_lost, now);
         let was_isolated = self.isolated;
         self.isolated = match (self.peers_lost_at, self.backends_lost_at) {
-            (Some(peers), Some(backends)) => was_isolated || have_common_cause(peers, backends),
+            (Some(peers), Some(backends)) => {
+                was_isolated || are_losses_nearly_simultaneous(peers, backends)
+            }
             (None, _) | (_, None) => false,
         };
 
@@ -206,7 +208,7 @@ impl Readiness {
     /// Whether this node has lost all peers, and did so within [`ISOLATION_WINDOW`] of `time`.
     pub(crate) fn has_lost_peers_around(&self, time: Time) -> bool {
         self.peers_lost_at
-            .is_some_and(|lost_at| have_common_cause(lost_at, time))
+            .is_some_and(|lost_at| are_losses_nearly_simultaneous(lost_at, time))
     }
 
     /// When the readiness may change without any other event.
@@ -217,7 +219,7 @@ impl Readiness {
     }
 }
 
-fn have_common_cause(loss: Time, other_loss: Time) -> bool {
+fn are_losses_nearly_simultaneous(loss: Time, other_loss: Time) -> bool {
     loss.since(other_loss).max(other_loss.since(loss)) <= ISOLATION_WINDOW
 }
 

@@ -84,7 +84,7 @@ impl IndicatorStreak {
 /// The present result of an indicator: of something that this node measures about itself, such as a
 /// check, a service or a gateway.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sample {
+pub(crate) struct IndicatorSample {
     pub(crate) indicator: Indicator,
     pub(crate) result: CheckResult,
     /// When the latest run that has confirmed the result began; see
@@ -94,7 +94,7 @@ pub(crate) struct Sample {
     pub(crate) settling_time: Duration,
 }
 
-impl Sample {
+impl IndicatorSample {
     /// Creates the result of an indicator that is a lasting state, such as a reachable gateway, and
     /// not a check with separate runs. `passes` is `None` if the state is unknown. The result
     /// counts as confirmed when it has lasted for `settling_time`.
@@ -121,7 +121,7 @@ impl Sample {
                 (
                     result,
                     service.health_confirmed_at(),
-                    service.settling_time(),
+                    service.delay_before_health_comparison(),
                 )
             }
             Indicator::Check(id) => {
@@ -140,8 +140,8 @@ impl Sample {
 }
 
 #[derive(Debug, Clone)]
-struct Entry {
-    sample: Sample,
+struct IndicatorEntry {
+    sample: IndicatorSample,
     since: Time,
     /// When this node last ordered an extra run of the check, or of the service's health checks, to
     /// compare the result with another node's.
@@ -154,7 +154,7 @@ struct Entry {
     is_unsteady: bool,
 }
 
-impl Entry {
+impl IndicatorEntry {
     fn earliest_confirmation_time(&self) -> Time {
         self.since + self.sample.settling_time
     }
@@ -182,7 +182,7 @@ impl Entry {
 /// ports by which the policy compares the nodes.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct IndicatorResults {
-    entries: BTreeMap<IndicatorId, Entry>,
+    entries: BTreeMap<IndicatorId, IndicatorEntry>,
     /// The sorted ids of the indicators whose results this node advertises: those that fail on any
     /// running node, and the services and checks that have no verdict here.
     advertised: Vec<IndicatorId>,
@@ -202,19 +202,22 @@ impl IndicatorResults {
     ) {
         let before = std::mem::take(&mut self.entries);
         for indicator in indicators {
-            let entry = before.get(&indicator.id()).cloned().unwrap_or(Entry {
-                sample: Sample::from_continuous_state(indicator, None, Duration::ZERO),
-                since: now,
-                requested_at: Time::ZERO,
-                repeats_at: None,
-                is_unsteady: false,
-            });
+            let entry = before
+                .get(&indicator.id())
+                .cloned()
+                .unwrap_or(IndicatorEntry {
+                    sample: IndicatorSample::from_continuous_state(indicator, None, Duration::ZERO),
+                    since: now,
+                    requested_at: Time::ZERO,
+                    repeats_at: None,
+                    is_unsteady: false,
+                });
             self.entries.insert(indicator.id(), entry);
         }
         self.advertised.retain(|id| self.entries.contains_key(id));
     }
 
-    pub(crate) fn record(&mut self, sample: Sample, now: Time) {
+    pub(crate) fn record(&mut self, sample: IndicatorSample, now: Time) {
         let Some(entry) = self.entries.get_mut(&sample.indicator.id()) else {
             return;
         };
@@ -236,9 +239,10 @@ impl IndicatorResults {
         now: Time,
         effects: &mut Effects,
     ) {
-        let sample =
-            |entry: &Entry| Sample::from_service_or_check(entry.sample.indicator, services);
-        let samples: Vec<Sample> = if has_news {
+        let sample = |entry: &IndicatorEntry| {
+            IndicatorSample::from_service_or_check(entry.sample.indicator, services)
+        };
+        let samples: Vec<IndicatorSample> = if has_news {
             self.entries.values().filter_map(sample).collect()
         } else {
             self.advertised_entries().filter_map(sample).collect()
@@ -252,7 +256,8 @@ impl IndicatorResults {
         self.update_unsteady_services(services, now);
         self.rerun_checks_that_differ(services, members, now, effects);
         self.repeat_checks_of_differing_services(services, members, now, effects);
-        let is_answered = |entry: &Entry| entry.sample.confirmed_at >= Some(entry.requested_at);
+        let is_answered =
+            |entry: &IndicatorEntry| entry.sample.confirmed_at >= Some(entry.requested_at);
         let reports = self
             .reports_to_advertise(now)
             .map(|report| report.without_ages());
@@ -307,7 +312,7 @@ impl IndicatorResults {
                 match own.indicator {
                     Indicator::Check(check) => effects.push(Output::RunCheck { check }),
                     Indicator::Service(service) => {
-                        services.recheck_for_comparison(service, effects)
+                        services.recheck_backends_to_compare_with_peer(service, effects)
                     }
                     _ => {}
                 }
@@ -368,12 +373,12 @@ impl IndicatorResults {
 
     /// The advertised services that have had a failed or late health check on this node in the last
     /// five minutes; see [`Extension::unsteady_services`](crate::Extension::unsteady_services).
-    pub(crate) fn unsteady_services(&self) -> Vec<IndicatorId> {
+    pub(crate) fn services_with_recent_check_failures(&self) -> Vec<IndicatorId> {
         let unsteady = self.advertised_entries().filter(|entry| entry.is_unsteady);
         unsteady.map(|entry| entry.sample.indicator.id()).collect()
     }
 
-    fn advertised_entries(&self) -> impl Iterator<Item = &Entry> {
+    fn advertised_entries(&self) -> impl Iterator<Item = &IndicatorEntry> {
         self.advertised.iter().map(|id| &self.entries[id])
     }
 
@@ -428,7 +433,7 @@ impl IndicatorResults {
     pub(super) fn deadlines(&self) -> impl Iterator<Item = Time> {
         let repetitions = self.advertised_entries().filter_map(|one| one.repeats_at);
         self.advertised_entries()
-            .map(Entry::earliest_confirmation_time)
+            .map(IndicatorEntry::earliest_confirmation_time)
             .chain(repetitions)
     }
 }

@@ -26,7 +26,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Tracks the bulk syncs of forwarded connections that this node waits for, before it becomes ready
 /// or hands a VIP over.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct TransferWait {
+pub(crate) struct ConnectionSyncWait {
     /// The latest state of the bulk syncs; `None` without a service that the kernel forwards.
     transfers: Option<Transfers>,
     /// The addresses of the members whose bulk sync of forwarded connections with this node is
@@ -40,7 +40,7 @@ pub(crate) struct TransferWait {
     given_up: BTreeSet<IpAddr>,
 }
 
-impl TransferWait {
+impl ConnectionSyncWait {
     pub(crate) fn record_sync_state(&mut self, transfers: Option<Transfers>, now: Time) {
         let progress =
             |transfers: &Option<Transfers>| transfers.as_ref().map(|transfers| transfers.progress);

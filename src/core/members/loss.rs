@@ -22,7 +22,7 @@ pub(super) const MAX_LOSS: u32 = 500;
 /// sent to all nodes have arrived here.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Losses {
+pub(crate) struct PacketLossWindow {
     latest: u64,
     /// A bitmap in which bit n is set if the advertisement with sequence number `latest - n` has
     /// arrived.
@@ -31,7 +31,7 @@ pub(crate) struct Losses {
     count: u32,
 }
 
-impl Losses {
+impl PacketLossWindow {
     /// Records that the member's advertisement with this sequence number has arrived, even if it is
     /// late or repeated.
     pub(super) fn record_sequence_number(&mut self, number: u64) {
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     fn measured_loss(numbers: impl Iterator<Item = u64>) -> u32 {
-        let mut losses = Losses::default();
+        let mut losses = PacketLossWindow::default();
         numbers.for_each(|number| losses.record_sequence_number(number));
         losses.per_mille()
     }

@@ -28,11 +28,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-pub use self::roster::{Absence, Named, NodeRecord, Roster};
+pub use self::roster::{Absence, ConfiguredNode, NodeRecord, Roster};
 pub use self::state::MemberState;
-pub use self::views::Views;
+pub use self::views::MemberVerdicts;
 
-pub(crate) use self::loss::Losses;
+pub(crate) use self::loss::PacketLossWindow;
 
 use self::loss::MAX_LOSS;
 use crate::model::{
@@ -67,7 +67,7 @@ const DEAD_EXPIRY: Duration = Duration::from_secs(600);
 
 /// A member, and what it advertises about one VIP.
 #[derive(Debug, Clone, Copy)]
-pub struct Advertising<'a> {
+pub struct MemberWithVipEntry<'a> {
     /// The member's id.
     pub id: MemberId,
     /// This node's record of the member.
@@ -89,7 +89,7 @@ pub struct Members {
 }
 
 /// What has changed since a member's previous advertisement, apart from the ages.
-pub(crate) enum News {
+pub(crate) enum AdvertisementChanges {
     /// Only the entries of these VIPs have changed. Usually the list is empty.
     Vips(Vec<VipId>),
     /// The member is new, or something has changed that concerns all its VIPs.
@@ -146,7 +146,7 @@ pub struct Member {
     advertised_at: Time,
     /// When the member's last regular unicast advertisement arrived, or its daemon's first message.
     unicast_at: Time,
-    losses: Losses,
+    losses: PacketLossWindow,
     /// The nodes that the member's newest advertisement lists as recently received, but that were
     /// no members here when it arrived. The list can include this node itself.
     unseen_nodes: Vec<MemberId>,
@@ -172,13 +172,13 @@ impl Members {
         incarnation: Incarnation,
         mut advertisement: Advertisement,
         now: Time,
-    ) -> Option<News> {
+    ) -> Option<AdvertisementChanges> {
         let mut known = self
             .get_mut(id)
             .filter(|member| member.incarnation == incarnation);
         let mut losses = known
             .as_ref()
-            .map_or_else(Losses::default, |member| member.losses);
+            .map_or_else(PacketLossWindow::default, |member| member.losses);
         if let Some(number) = advertisement.broadcast_sequence {
             losses.record_sequence_number(number);
         }
@@ -233,7 +233,7 @@ impl Members {
             .sort_unstable_by_key(|seen| seen.member);
         let disagrees = self.iter().any(|(third, member)| {
             third != id
-                && member.is_received_by_only_one_of_two(
+                && member.is_received_only_here_or_only_by_peer(
                     advertisement.time_since_receipt_from(third),
                     now,
                 )
@@ -256,31 +256,38 @@ impl Members {
         member.record_arrival(now);
         // The loads of backends change all the time and concern no VIP, so the comparison omits them.
         let loads = std::mem::take(&mut member.advertisement.extension.backend_loads);
-        let news = self.get_mut(id).map_or(News::Member, |before| {
-            before.advertisement.extension.backend_loads.clear();
-            member.changes_since(before)
-        });
+        let news = self
+            .get_mut(id)
+            .map_or(AdvertisementChanges::Member, |before| {
+                before.advertisement.extension.backend_loads.clear();
+                member.changes_since(before)
+            });
         member.advertisement.extension.backend_loads = loads;
         match self.position(id) {
             Ok(index) => self.list[index].1 = member,
             Err(index) => self.list.insert(index, (id, member)),
         }
         match &news {
-            News::Member => self.rebuild_all_vip_summaries(),
-            News::Vips(vips) => vips.iter().for_each(|vip| self.rebuild_vip_summary(*vip)),
+            AdvertisementChanges::Member => self.rebuild_all_vip_summaries(),
+            AdvertisementChanges::Vips(vips) => {
+                vips.iter().for_each(|vip| self.rebuild_vip_summary(*vip))
+            }
         }
         Some(news)
     }
 
     /// The measurements of packet loss, for the new daemon of an upgrade. Without them it would
     /// assume a high loss, and need more ARP or ND probes for a takeover than other nodes.
-    pub(crate) fn export_packet_loss_history(&self) -> BTreeMap<MemberId, Losses> {
+    pub(crate) fn export_packet_loss_history(&self) -> BTreeMap<MemberId, PacketLossWindow> {
         self.iter()
             .map(|(id, member)| (id, member.losses))
             .collect()
     }
 
-    pub(crate) fn restore_packet_loss_history(&mut self, saved: &BTreeMap<MemberId, Losses>) {
+    pub(crate) fn restore_packet_loss_history(
+        &mut self,
+        saved: &BTreeMap<MemberId, PacketLossWindow>,
+    ) {
         for (id, member) in &mut self.list {
             member.losses = saved.get(id).copied().unwrap_or(member.losses);
         }
@@ -392,7 +399,7 @@ impl Members {
             }
             MemberState::Left => {
                 now.since(member.unresponsive_at) > LEFT_EXPIRY
-                    || roster.get_including_forgotten(*id).is_none()
+                    || roster.get_including_removed_nodes(*id).is_none()
             }
         };
         let removed = self.list.extract_if(.., is_expired);
@@ -482,7 +489,10 @@ impl Members {
     }
 
     /// All members that advertise a VIP, and what they advertise about it.
-    pub(crate) fn advertising_vip(&self, vip: VipId) -> impl Iterator<Item = Advertising<'_>> {
+    pub(crate) fn advertising_vip(
+        &self,
+        vip: VipId,
+    ) -> impl Iterator<Item = MemberWithVipEntry<'_>> {
         // Members with the same configuration have the VIP at the same position.
         let mut position = 0;
         self.iter().filter_map(move |(id, member)| {
@@ -493,12 +503,12 @@ impl Members {
                     .ok()?;
             }
             let vip = &vips[position];
-            Some(Advertising { id, member, vip })
+            Some(MemberWithVipEntry { id, member, vip })
         })
     }
 
     /// The members whose last advertisement says that they hold a VIP, also dead ones.
-    pub(crate) fn holders(&self, vip: VipId) -> impl Iterator<Item = Advertising<'_>> {
+    pub(crate) fn holders(&self, vip: VipId) -> impl Iterator<Item = MemberWithVipEntry<'_>> {
         let positions = self
             .summaries
             .get(&vip)
@@ -508,7 +518,7 @@ impl Members {
             let (id, member) = self.list.get(*position)?;
             // A resignation may have arrived since the advertisement.
             let vip = member.advertised_vip_entry(vip)?;
-            let holder = Advertising {
+            let holder = MemberWithVipEntry {
                 id: *id,
                 member,
                 vip,
@@ -561,7 +571,11 @@ impl Members {
     /// `me`. Meanwhile this node must not claim the VIP (R5 of `PROTOCOL.md`). Each member reports
     /// when it last received the holder, and that counts for 1.5 of the holder's advertisement
     /// intervals.
-    pub(crate) fn holder_reported_until(&self, vip: VipId, me: MemberId) -> Option<Time> {
+    pub(crate) fn holder_seen_by_peers_valid_until(
+        &self,
+        vip: VipId,
+        me: MemberId,
+    ) -> Option<Time> {
         let ends = self.advertising_vip(vip).filter_map(|other| {
             let member = other.member;
             let Holder { member: id, term } = other.vip.reported_holder?;
@@ -580,10 +594,10 @@ impl Members {
         &self,
         id: MemberId,
         vip: VipId,
-    ) -> Option<Advertising<'_>> {
+    ) -> Option<MemberWithVipEntry<'_>> {
         let member = self.get(id)?;
         let vip = member.advertised_vip_entry(vip)?;
-        Some(Advertising { id, member, vip })
+        Some(MemberWithVipEntry { id, member, vip })
     }
 
     /// What a member's newest advertisement contains about a VIP.
@@ -596,21 +610,29 @@ impl Members {
         &self,
         vip: VipId,
         now: Time,
-    ) -> impl Iterator<Item = Advertising<'_>> {
+    ) -> impl Iterator<Item = MemberWithVipEntry<'_>> {
         self.advertising_vip(vip).filter(move |other| {
             other.vip.state != VipState::Initialize && other.member.is_alive(now)
         })
     }
 
     /// The members that hold the VIP or are candidates for it, until they count as dead.
-    pub(crate) fn eligible(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
+    pub(crate) fn eligible(
+        &self,
+        vip: VipId,
+        now: Time,
+    ) -> impl Iterator<Item = MemberWithVipEntry<'_>> {
         self.advertising_vip(vip).filter(move |other| {
             other.vip.state != VipState::Initialize && other.member.is_alive_or_suspect(now)
         })
     }
 
     /// The members that could take the VIP over: responsive, and candidates for it.
-    pub fn candidates(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
+    pub fn candidates(
+        &self,
+        vip: VipId,
+        now: Time,
+    ) -> impl Iterator<Item = MemberWithVipEntry<'_>> {
         self.advertising_vip(vip).filter(move |other| {
             other.vip.state == VipState::Backup && other.member.is_responsive(now)
         })
@@ -619,7 +641,11 @@ impl Members {
     /// The members that advertise for this VIP that they are starting, until they have been silent
     /// long enough to count as dead. That includes members whose guard process has resigned on
     /// their behalf.
-    pub(crate) fn starting(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
+    pub(crate) fn members_starting_up(
+        &self,
+        vip: VipId,
+        now: Time,
+    ) -> impl Iterator<Item = MemberWithVipEntry<'_>> {
         self.advertising_vip(vip).filter(move |other| {
             other.vip.starting
                 && now < other.member.dead_at()
@@ -649,7 +675,7 @@ impl Members {
     /// The alive members that exchange unicast advertisements with `member` in both directions, by
     /// their latest reports. Votes need that path, because multicast advertisements don't carry
     /// them.
-    pub(crate) fn with_two_way_unicast_to(
+    pub(crate) fn members_with_two_way_unicast_to(
         &self,
         id: MemberId,
         member: &Member,
@@ -717,7 +743,7 @@ impl Members {
 
     /// Whether all members are dead or have left, and at least one of them fell silent without a
     /// resignation. This node may then be the one that has lost its network.
-    pub fn are_all_gone_and_any_vanished(&self, now: Time) -> bool {
+    pub fn are_all_gone_and_any_fell_silent(&self, now: Time) -> bool {
         let is_lost =
             |member: &Member| member.state(now) == MemberState::Dead && !member.confirmed_dead;
         self.alive_or_suspect(now).next().is_none() && self.values().any(is_lost)
@@ -799,7 +825,11 @@ impl Member {
     /// Whether only one of two nodes, this one and another one, receives this member's
     /// advertisements. `their_age` is the time since the other node received one; `None` if it
     /// never has.
-    fn is_received_by_only_one_of_two(&self, their_age: Option<Duration>, now: Time) -> bool {
+    fn is_received_only_here_or_only_by_peer(
+        &self,
+        their_age: Option<Duration>,
+        now: Time,
+    ) -> bool {
         let interval = self.advertisement.interval;
         let own_age = now.since(self.last_seen_at);
         let their_age = their_age.unwrap_or(Duration::MAX);
@@ -886,7 +916,7 @@ impl Member {
         }
     }
 
-    fn changes_since(&self, before: &Self) -> News {
+    fn changes_since(&self, before: &Self) -> AdvertisementChanges {
         let new = &self.advertisement;
         let old = &before.advertisement;
         let [new_tests, old_tests] =
@@ -906,14 +936,14 @@ impl Member {
                 .map(|vip| vip.vip)
                 .eq(old.vips.iter().map(|vip| vip.vip));
         if has_changed {
-            return News::Member;
+            return AdvertisementChanges::Member;
         }
         let changed = new
             .vips
             .iter()
             .zip(&old.vips)
             .filter(|(new, old)| without_ages(new) != without_ages(old));
-        News::Vips(changed.map(|(new, _)| new.vip).collect())
+        AdvertisementChanges::Vips(changed.map(|(new, _)| new.vip).collect())
     }
 }
 

@@ -41,7 +41,7 @@ const MAX_CONTACTS: usize = 128;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {
-    named: Vec<Named>,
+    named: Vec<ConfiguredNode>,
     records: BTreeMap<MemberId, NodeRecord>,
     /// The addresses at which a node seems to run that is no member yet, each with its expiry.
     contacts: BTreeMap<IpAddr, Time>,
@@ -58,7 +58,7 @@ pub struct Roster {
 
 /// A node that the configuration file names: one entry of `[cluster.nodes]` or `seeds`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Named {
+pub struct ConfiguredNode {
     /// The node's name or address, as written in the configuration file.
     pub node: NamedNode,
     /// The entry's address, or the latest DNS result for its host name.
@@ -107,7 +107,7 @@ impl NodeRecord {
     /// Whether the node should be running: the configuration file names it, or it has neither
     /// stopped cleanly nor been removed by an operator.
     pub fn is_expected_to_run(&self) -> bool {
-        self.is_named || !(self.has_stopped() || self.is_forgotten())
+        self.is_named || !(self.has_stopped() || self.is_removed_by_operator())
     }
 
     /// Whether the node has stopped cleanly.
@@ -120,11 +120,11 @@ impl NodeRecord {
         self.absence.is_some_and(|absence| !absence.has_stopped)
     }
 
-    fn is_forgotten(&self) -> bool {
+    fn is_removed_by_operator(&self) -> bool {
         self.absence.is_some_and(|absence| absence.is_forgotten)
     }
 
-    fn mark_forgotten_if_absent(&mut self) {
+    fn mark_removed_by_operator_if_absent(&mut self) {
         if let Some(absence) = &mut self.absence {
             absence.is_forgotten = true;
         }
@@ -138,12 +138,12 @@ impl NodeRecord {
                 self.absence.is_none() && self.address == member.address()
             }
             MemberState::Dead => self.absence.is_some(),
-            MemberState::Left => self.has_stopped() || self.is_forgotten(),
+            MemberState::Left => self.has_stopped() || self.is_removed_by_operator(),
         }
     }
 }
 
-impl Named {
+impl ConfiguredNode {
     /// Whether this entry of the configuration means the node with this name and address. A
     /// matching name is enough, because DNS can fail, and a node can move to another address.
     fn matches_name_or_address(&self, name: &str, address: IpAddr) -> bool {
@@ -184,7 +184,7 @@ impl Roster {
     /// cluster at once if the new file drops or replaces it.
     pub(crate) fn reload_configured_nodes(&mut self, settings: &Settings) {
         let before = std::mem::take(&mut self.named);
-        let is_kept = |old: &&Named| {
+        let is_kept = |old: &&ConfiguredNode| {
             settings
                 .named_nodes
                 .iter()
@@ -196,17 +196,18 @@ impl Roster {
                 .iter()
                 .any(|named| named.matches_name_or_address(&record.name, record.address))
             {
-                record.mark_forgotten_if_absent();
+                record.mark_removed_by_operator_if_absent();
             }
         }
         for node in &settings.named_nodes {
             let known = before.iter().find(|named| named.node == *node);
-            self.named.push(known.cloned().unwrap_or_else(|| Named {
-                node: node.clone(),
-                addresses: Vec::from_iter(node.address()),
-                is_new: true,
-                is_missing: false,
-            }));
+            self.named
+                .push(known.cloned().unwrap_or_else(|| ConfiguredNode {
+                    node: node.clone(),
+                    addresses: Vec::from_iter(node.address()),
+                    is_new: true,
+                    is_missing: false,
+                }));
         }
         self.has_changed = true;
     }
@@ -261,7 +262,7 @@ impl Roster {
         if let Some(record) = self.records.get_mut(&id)
             && !record.is_named
         {
-            record.mark_forgotten_if_absent();
+            record.mark_removed_by_operator_if_absent();
             self.has_changed = true;
         }
     }
@@ -331,9 +332,9 @@ impl Roster {
             let is_named =
                 entries.any(|named| named.matches_name_or_address(&record.name, record.address));
             if record.is_named && !is_named {
-                record.mark_forgotten_if_absent();
+                record.mark_removed_by_operator_if_absent();
             }
-            record.is_named = is_named && !record.is_forgotten();
+            record.is_named = is_named && !record.is_removed_by_operator();
         }
     }
 
@@ -342,7 +343,7 @@ impl Roster {
             let is_named = self.config_entries_matching(&reported).next().is_some();
             // This node's own file decides about named nodes. Another file neither keeps nor removes one.
             let is_about_other_file = if is_named {
-                reported.is_forgotten()
+                reported.is_removed_by_operator()
             } else {
                 reported.is_named
             };
@@ -441,7 +442,7 @@ impl Roster {
     /// drain outlasts a reboot.
     pub fn nodes(&self) -> impl Iterator<Item = (MemberId, &NodeRecord)> {
         let records = self.records.iter().map(|(id, record)| (*id, record));
-        records.filter(|(_, record)| !record.is_forgotten())
+        records.filter(|(_, record)| !record.is_removed_by_operator())
     }
 
     /// The record of the node with this id, if it is one of [`nodes`](Self::nodes): it has
@@ -449,7 +450,7 @@ impl Roster {
     pub fn get(&self, id: MemberId) -> Option<&NodeRecord> {
         self.records
             .get(&id)
-            .filter(|record| !record.is_forgotten())
+            .filter(|record| !record.is_removed_by_operator())
     }
 
     /// The other nodes that have advertised at some time, and that should be running now.
@@ -460,7 +461,7 @@ impl Roster {
     }
 
     /// The entries of `[cluster.nodes]` and `seeds` from which no node is known to have advertised.
-    pub fn unseen_configured_nodes(&self) -> impl Iterator<Item = &Named> {
+    pub fn unseen_configured_nodes(&self) -> impl Iterator<Item = &ConfiguredNode> {
         self.named.iter().filter(|named| named.is_missing)
     }
 
@@ -476,13 +477,16 @@ impl Roster {
 
     /// The nodes that the configuration file names: the entries of `[cluster.nodes]`, and then
     /// those of `seeds`.
-    pub fn configured_nodes(&self) -> &[Named] {
+    pub fn configured_nodes(&self) -> &[ConfiguredNode] {
         &self.named
     }
 
     /// The entries of `[cluster.nodes]` and `seeds` that match the name or address of the node in
     /// `record`.
-    pub fn config_entries_matching(&self, record: &NodeRecord) -> impl Iterator<Item = &Named> {
+    pub fn config_entries_matching(
+        &self,
+        record: &NodeRecord,
+    ) -> impl Iterator<Item = &ConfiguredNode> {
         self.named
             .iter()
             .filter(|named| named.matches_name_or_address(&record.name, record.address))
@@ -497,7 +501,7 @@ impl Roster {
     }
 
     /// The record of the node with this id, even if an operator has removed that node.
-    pub(super) fn get_including_forgotten(&self, id: MemberId) -> Option<&NodeRecord> {
+    pub(super) fn get_including_removed_nodes(&self, id: MemberId) -> Option<&NodeRecord> {
         self.records.get(&id)
     }
 }

@@ -6,11 +6,11 @@ use crate::model::{MemberId, Verdict};
 
 /// The health of one backend (up, down or unknown), as each member's own checks have found it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Views {
+pub struct MemberVerdicts {
     verdicts: BTreeMap<MemberId, Verdict>,
 }
 
-impl Views {
+impl MemberVerdicts {
     /// Stores the result of a member's health checks of the backend.
     pub fn set_verdict(&mut self, member: MemberId, verdict: Verdict) {
         self.verdicts.insert(member, verdict);
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn only_the_verdicts_of_selected_members_count() {
-        let mut all = Views::default();
+        let mut all = MemberVerdicts::default();
         for (member, verdict) in [(1, Verdict::Up), (2, Verdict::Up), (3, Verdict::Down)] {
             all.set_verdict(MemberId(member), verdict);
         }
@@ -93,7 +93,7 @@ mod tests {
             ("UDD?", Verdict::Down),
             ("UUD", Verdict::Up),
         ] {
-            let mut views = Views::default();
+            let mut views = MemberVerdicts::default();
             for (member, letter) in letters.chars().enumerate() {
                 let verdict = match letter {
                     'U' => Verdict::Up,

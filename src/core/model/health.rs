@@ -62,7 +62,7 @@ pub struct ResolvedAddress {
 /// much load to send (HAProxy's `agent-check`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Advice {
+pub struct AgentAdvice {
     /// The agent reports this address of the backend as down. That counts even if its health checks
     /// succeed.
     pub is_down: bool,
@@ -74,7 +74,7 @@ pub struct Advice {
     pub max_connections: Option<u32>,
 }
 
-impl Default for Advice {
+impl Default for AgentAdvice {
     fn default() -> Self {
         Self {
             is_down: false,

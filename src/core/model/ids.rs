@@ -62,7 +62,7 @@ impl PortId {
         Self(
             parts
                 .into_iter()
-                .fold(hash(service.0), |sum, part| hash(sum ^ part)) as u32,
+                .fold(splitmix64(service.0), |sum, part| splitmix64(sum ^ part)) as u32,
         )
     }
 }
@@ -90,14 +90,14 @@ impl EndpointId {
 
     /// A 32-bit hash of the backend's id and address, which stands for this endpoint in
     /// advertisements. It is the same on all nodes and in all versions.
-    pub fn short_hash(self) -> u32 {
+    pub fn hash_for_advertisement(self) -> u32 {
         let ip = match self.address.ip() {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
             IpAddr::V6(ip) => ip.to_bits(),
         };
         let parts = [(ip >> 64) as u64, ip as u64, self.address.port().into()];
-        let mix = |sum, part: u64| hash(sum ^ part);
-        parts.into_iter().fold(hash(self.backend.0), mix) as u32
+        let mix = |sum, part: u64| splitmix64(sum ^ part);
+        parts.into_iter().fold(splitmix64(self.backend.0), mix) as u32
     }
 }
 
@@ -114,7 +114,7 @@ impl From<EndpointId> for (SocketAddr, BackendId) {
 }
 
 /// The finalizer of `SplitMix64`: every bit of the result depends on every bit of the argument.
-pub(crate) fn hash(bits: u64) -> u64 {
+pub(crate) fn splitmix64(bits: u64) -> u64 {
     let bits = bits.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Cause, CheckId, PortId, ServiceId, Tracked, Verdict, VipId, hash};
+use crate::model::{Cause, CheckId, PortId, ServiceId, Tracked, Verdict, VipId, splitmix64};
 
 /// A pass/fail test that each node runs on itself in the same way. The nodes compare their results
 /// to choose the holder of a VIP.
@@ -44,7 +44,7 @@ impl Indicator {
             Self::Service(service) => (4, service.0),
             Self::Check(check) => (5, check.0),
         };
-        IndicatorId(hash(hash(kind) ^ subject) as u32)
+        IndicatorId(splitmix64(splitmix64(kind) ^ subject) as u32)
     }
 
     /// The cause that is reported when a VIP moves because this indicator (a node's test of itself)

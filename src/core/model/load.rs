@@ -71,5 +71,6 @@ pub struct LoadReport {
     pub turn: u32,
 }
 
-/// One node's reports about its connections to backend addresses, by [`EndpointId::short_hash`].
+/// One node's reports about its connections to backend addresses, by
+/// [`EndpointId::hash_for_advertisement`].
 pub type LoadReports = BTreeMap<u32, LoadReport>;

@@ -136,7 +136,7 @@ pub struct Advertisement {
     pub indicators: Vec<IndicatorReport>,
     /// Which of the sender's service ports other nodes have found closed, and whether it has
     /// clients.
-    pub abilities: Abilities,
+    pub abilities: PortReachability,
     /// The state of each VIP on the sender. `wire` encodes these entries in a shorter form.
     #[serde(skip)]
     pub vips: Vec<VipAdvertisement>,
@@ -144,7 +144,7 @@ pub struct Advertisement {
     pub last_seen: Vec<LastSeen>,
     /// The results of the path checks (test connections to service ports) that the sender runs
     /// against other members.
-    pub findings: Findings,
+    pub findings: PathCheckFindings,
     /// The nodes that may vote according to the sender's configuration. Empty unless it has
     /// `quorum = "majority"`.
     pub voters: Voters,
@@ -188,8 +188,8 @@ pub struct Extension {
     /// The backends that are down on another node, but reliably up on the sender: no health check
     /// of them has failed or been late there for five minutes, or since a start at least 15 s ago.
     pub steady_backends: BackendSet,
-    /// The backends that the sender has [lost](crate::Backend::is_lost): their health checks have
-    /// failed there for 15 s, while they have passed reliably on another node.
+    /// The backends that the sender has [lost](crate::Backend::is_down_here_but_up_on_peer): their
+    /// health checks have failed there for 15 s, while they have passed reliably on another node.
     pub lost_backends: BackendSet,
 }
 
@@ -311,7 +311,7 @@ impl Advertisement {
 /// How well a node's service ports can be reached, as shown by real clients and by path checks: the
 /// test connections that other nodes make to these ports.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Abilities {
+pub struct PortReachability {
     /// The node's service ports that other nodes have found closed with their latest path checks
     /// (test connections). `None` if no node checks them.
     pub closed_ports: Option<BTreeSet<PortId>>,
@@ -326,7 +326,7 @@ pub struct Abilities {
     pub is_busy: bool,
 }
 
-impl Abilities {
+impl PortReachability {
     /// How many of the node's service ports other nodes have found closed with their path checks
     /// (test connections).
     pub(crate) fn count_closed_ports(&self) -> usize {
@@ -337,7 +337,7 @@ impl Abilities {
 /// The results of the path checks (test connections to service ports) that a node runs against
 /// other members, by the checked member.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Findings {
+pub struct PathCheckFindings {
     /// For each member whose ports this node tests, the ports that it has found closed. `None`
     /// until all tests of that member have a result.
     pub closed_ports: Vec<(MemberId, Option<BTreeSet<PortId>>)>,

@@ -134,7 +134,7 @@ impl AdminState {
 /// The logical time of an override. Of two overrides for the same target and kind, the one with the
 /// later stamp applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Stamp {
+pub struct OverrideStamp {
     /// Milliseconds since the Unix epoch, but always later than all stamps that the writing node
     /// had stored.
     pub milliseconds: u64,
@@ -148,7 +148,7 @@ pub struct Override {
     /// The state, weight or holder that the operator has set.
     pub value: OverrideValue,
     /// When and where the override was made.
-    pub stamp: Stamp,
+    pub stamp: OverrideStamp,
     /// When the override expires, in milliseconds since the Unix epoch. Nodes that receive the
     /// override later calculate `expires_at` from it.
     pub expires_unix_ms: Option<u64>,
@@ -168,9 +168,9 @@ impl Override {
             OverrideKind::Weight => OverrideValue::Weight(None),
             OverrideKind::Holder => OverrideValue::Holder(None),
         };
-        let stamp = Stamp {
+        let stamp = OverrideStamp {
             milliseconds: self.stamp.milliseconds.saturating_add(1),
-            writer: Stamp::NO_WRITER,
+            writer: OverrideStamp::NO_WRITER,
         };
         Self {
             value,
@@ -183,11 +183,11 @@ impl Override {
     /// Whether the entry is a tombstone: it was not set by an operator, and only ends an override
     /// whose backend, node or VIP no longer exists.
     pub fn is_tombstone(&self) -> bool {
-        self.stamp.writer == Stamp::NO_WRITER && self.value.is_default()
+        self.stamp.writer == OverrideStamp::NO_WRITER && self.value.is_default()
     }
 }
 
-impl Stamp {
+impl OverrideStamp {
     /// The `writer` of a tombstone, which no operator has set. It is the lowest id, so an
     /// operator's override with the same time wins.
     const NO_WRITER: MemberId = MemberId(0);
@@ -219,7 +219,7 @@ impl Overrides {
 
     /// Makes room in the full table: removes the oldest override that no longer changes anything,
     /// if it is older than `stamp`. All nodes remove the same one. Fails if there is none.
-    fn evict_oldest_obsolete(&mut self, stamp: Stamp) -> Result<(), OverridesFull> {
+    fn evict_oldest_obsolete(&mut self, stamp: OverrideStamp) -> Result<(), OverridesFull> {
         let is_over = |entry: &Override| {
             entry.value.is_default()
                 || entry
@@ -246,14 +246,14 @@ impl Overrides {
 
     /// The logical time for a new operator override. It is later than that of all stored overrides,
     /// even if the wall clock was set back. `wall_clock` is in milliseconds since the Unix epoch.
-    pub fn next_stamp(&self, wall_clock: u64, writer: MemberId) -> Stamp {
+    pub fn next_stamp(&self, wall_clock: u64, writer: MemberId) -> OverrideStamp {
         let latest = self
             .entries
             .values()
             .map(|entry| entry.stamp.milliseconds)
             .max()
             .unwrap_or(0);
-        Stamp {
+        OverrideStamp {
             milliseconds: wall_clock.max(latest.saturating_add(1)),
             writer,
         }
@@ -303,7 +303,7 @@ impl Overrides {
 
     /// The logical time of an operator's latest move of a VIP, even if that move has ended. It
     /// distinguishes a repeated move from the earlier one.
-    pub(crate) fn latest_move_stamp(&self, vip: &str) -> Option<Stamp> {
+    pub(crate) fn latest_move_stamp(&self, vip: &str) -> Option<OverrideStamp> {
         let target = OverrideTarget::Vip { vip: vip.into() };
         let entry = self.entries.get(&(target, OverrideKind::Holder))?;
         Some(entry.stamp)
@@ -369,7 +369,7 @@ mod tests {
     fn set_state(state: AdminState, milliseconds: u64, writer: u64) -> Override {
         Override {
             value: OverrideValue::State(state),
-            stamp: Stamp {
+            stamp: OverrideStamp {
                 milliseconds,
                 writer: MemberId(writer),
             },

@@ -188,7 +188,7 @@ impl Timing {
 
     /// How long the guard's firewall rules stay in effect without a renewal: those that silence the
     /// VIPs of a hung node (the fence), and those for draining VIPs.
-    pub const fn rule_lifetime(self) -> Duration {
+    pub const fn firewall_rule_lifetime(self) -> Duration {
         self.address_lifetime()
             .saturating_add(Duration::from_secs(3))
     }
@@ -232,7 +232,7 @@ impl Timing {
                 && renewal + self.vip_hold_time_after_guard_hang().as_micros() <= lease
         );
         // The firewall rules that silence an address last for as long as the kernel can have it.
-        let rules = self.rule_lifetime().as_micros() - RULE_RENEWAL_TOLERANCE.as_micros();
+        let rules = self.firewall_rule_lifetime().as_micros() - RULE_RENEWAL_TOLERANCE.as_micros();
         assert!(renewal + self.max_address_lifetime().as_micros() < rules);
         // A beacon may open the fence only while the grants last, so a fresh grant has to outlast
         // the fence.
@@ -269,15 +269,15 @@ pub(crate) const fn vote_validity_for_holder(grant: Duration) -> Duration {
 /// How long a claim (a node's announcement that it is about to acquire a VIP) lasts on a node with
 /// this many VIPs. Half of the time is for the ARP or ND probes, and half for the guard process to
 /// add the addresses (R7 of `PROTOCOL.md`).
-pub const fn claim_time(vips: usize) -> Duration {
+pub const fn claim_duration(vips: usize) -> Duration {
     Duration::from_millis(500).saturating_add(acquisition_time(vips))
 }
 
 /// How long a node refrains from acquiring a VIP after another node has announced that it is about
-/// to (R3 and R6 of `PROTOCOL.md`). That is longer than [`claim_time`], to cover the delay of the
-/// packet filter that silences a hung node, and clocks whose rates differ by 6 %.
+/// to (R3 and R6 of `PROTOCOL.md`). That is longer than [`claim_duration`], to cover the delay of
+/// the packet filter that silences a hung node, and clocks whose rates differ by 6 %.
 pub(crate) const fn wait_time_for_peer_claim(vips: usize) -> Duration {
-    scale_duration(claim_time(vips).saturating_add(FENCE_MARGIN), 16, 15)
+    scale_duration(claim_duration(vips).saturating_add(FENCE_MARGIN), 16, 15)
 }
 
 /// The length of one time slot of an election, on a node with this many VIPs. Candidates claim a

@@ -26,7 +26,7 @@ pub struct Transition {
     /// The election term in which this node begins or ceases to hold the VIP.
     pub term: u32,
     /// How long each phase of the takeover took, if `to` is `Active`.
-    pub phases: Option<Phases>,
+    pub phases: Option<TakeoverPhases>,
 }
 
 /// The state of a VIP on one node, with the names of RFC 9568. Advertisements encode a variant as
@@ -191,7 +191,7 @@ impl Cause {
 
 /// How long the phases of a takeover took.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Phases {
+pub struct TakeoverPhases {
     /// The time from the old holder's last advertisement until this node suspected its failure.
     /// Zero if the old holder resigned.
     pub detect: Duration,

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-pub use self::results::Paths;
+pub use self::results::PathCheckResults;
 pub(crate) use self::results::{HoldResult, OwnRole};
 
 use crate::model::{
@@ -29,7 +29,7 @@ pub(crate) const VIP_INTERVAL: Duration = Duration::from_millis(1200);
 /// What one path check tests: a destination, and the way there. The check's result is kept for as
 /// long as this key stays the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Path {
+pub struct PathToCheck {
     /// How the packets of the path check get to the destination, for example through a VIP or to a
     /// node's own address.
     pub way: Way,
@@ -40,7 +40,7 @@ pub struct Path {
     pub address: SocketAddr,
 }
 
-impl Path {
+impl PathToCheck {
     /// The member whose firewall and proxy the path check tests. `None` if the check goes to a
     /// backend, or if a router chooses the node.
     pub(crate) fn checked_member(&self) -> Option<MemberId> {
@@ -122,9 +122,9 @@ pub enum Way {
 
 /// A path check: a test connection, like that of a client, that the daemon repeats at an interval.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Check {
+pub struct PlannedPathCheck {
     /// The destination that the path check tests, and the way there.
-    pub path: Path,
+    pub path: PathToCheck,
     /// The address from which the check connects.
     pub source: Source,
     /// The backends behind the destination, if the kernel forwards its connections.
@@ -156,7 +156,7 @@ pub enum Source {
 
 /// The result of a path check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum PathCheckOutcome {
     /// The destination of the path check has answered.
     Works,
     /// The destination of the path check answers, but not for all backends behind it, or not every
@@ -182,7 +182,7 @@ pub enum Outcome {
     Impossible,
 }
 
-impl Outcome {
+impl PathCheckOutcome {
     /// Whether clients may be served on the checked path, given this result. That includes `Lossy`,
     /// because a backend that has just died causes the same loss.
     fn may_serve_clients(self) -> bool {
@@ -217,11 +217,11 @@ pub struct Host {
 
 /// The report about this node's clients, which can confirm or contradict a path check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Clients {
+pub struct ClientActivity {
     /// The number of the proxy's connections and UDP sessions since the start.
     pub total: u64,
     /// The ports to which clients on other machines have connected since the last report. Filled
-    /// only while [`Paths::needs_served_ports_report`] is true.
+    /// only while [`PathCheckResults::needs_served_ports_report`] is true.
     pub served: BTreeSet<PortId>,
     /// How long ago this node served a client from another machine at any port of an address, on a
     /// new or an old connection. Filled only for the addresses at which no path check gets an

@@ -4,10 +4,14 @@ use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Check, Clients, Host, Outcome, Path, Source, VIP_INTERVAL, Way};
+use super::{
+    ClientActivity, Host, PathCheckOutcome, PathToCheck, PlannedPathCheck, Source, VIP_INTERVAL,
+    Way,
+};
 use crate::members::Members;
 use crate::model::{
-    Abilities, FailureKind, Findings, Holder, ListenerState, MemberId, PortId, Time, Verdict, VipId,
+    FailureKind, Holder, ListenerState, MemberId, PathCheckFindings, PortId, PortReachability,
+    Time, Verdict, VipId,
 };
 
 /// A token bucket decides whether a node is *busy*, that is, has more clients than a path check
@@ -48,46 +52,52 @@ pub(crate) struct HoldResult {
 }
 
 #[derive(Debug, Clone)]
-struct Entry {
+struct PathCheckEntry {
     /// The number by which the driver refers to this path check when it reports a result.
     number: u64,
-    check: Check,
-    outcome: Option<Outcome>,
-    /// Set to [`Outcome::Blocked`] while a failure of this path check doesn't count, because a
-    /// firewall probably blocks only the check and not the clients.
-    blocked: Option<Outcome>,
+    check: PlannedPathCheck,
+    outcome: Option<PathCheckOutcome>,
+    /// Set to [`PathCheckOutcome::Blocked`] while a failure of this path check doesn't count,
+    /// because a firewall probably blocks only the check and not the clients.
+    blocked: Option<PathCheckOutcome>,
 }
 
-impl Entry {
+impl PathCheckEntry {
     /// Stores the result of a path check, corrected by what the checked node reports about the
-    /// port. For example, a failure at a full accept queue is stored as `Outcome::Full`.
-    fn record_outcome(&mut self, outcome: Outcome) {
+    /// port. For example, a failure at a full accept queue is stored as `PathCheckOutcome::Full`.
+    fn record_outcome(&mut self, outcome: PathCheckOutcome) {
         let is_own_address = matches!(self.check.path.way, Way::Node { .. });
         // A port that was closed before stays so. Otherwise a client who fills it would make this
         // node look better than the others.
         let stays_closed = is_own_address && self.fails();
         self.outcome = Some(match (outcome, self.check.listener, is_own_address) {
-            (Outcome::Fails(_), Some(ListenerState::Full), _) if stays_closed => outcome,
-            (Outcome::Fails(_) | Outcome::Lossy, Some(ListenerState::Full), _) => Outcome::Full,
+            (PathCheckOutcome::Fails(_), Some(ListenerState::Full), _) if stays_closed => outcome,
+            (
+                PathCheckOutcome::Fails(_) | PathCheckOutcome::Lossy,
+                Some(ListenerState::Full),
+                _,
+            ) => PathCheckOutcome::Full,
             // At an own address only the firewall is tested, and a refusal has passed it. Listeners
             // and backends have tests of their own.
             (
-                Outcome::Fails(FailureKind::Refused),
+                PathCheckOutcome::Fails(FailureKind::Refused),
                 Some(ListenerState::OnlyAtVip | ListenerState::Missing),
                 true,
             )
-            | (Outcome::Lossy | Outcome::NoBackend, _, true) => Outcome::Works,
+            | (PathCheckOutcome::Lossy | PathCheckOutcome::NoBackend, _, true) => {
+                PathCheckOutcome::Works
+            }
             _ => outcome,
         });
     }
 
     fn fails(&self) -> bool {
-        matches!(self.outcome, Some(Outcome::Fails(_)))
+        matches!(self.outcome, Some(PathCheckOutcome::Fails(_)))
     }
 
-    fn effective_outcome(&self) -> Option<Outcome> {
+    fn effective_outcome(&self) -> Option<PathCheckOutcome> {
         match (self.outcome, self.blocked) {
-            (Some(Outcome::Fails(_)), Some(blocked)) => Some(blocked),
+            (Some(PathCheckOutcome::Fails(_)), Some(blocked)) => Some(blocked),
             (outcome, _) => outcome,
         }
     }
@@ -96,21 +106,21 @@ impl Entry {
 /// This node's path checks (test connections to VIPs, other nodes and backends), their latest
 /// results, and what the node advertises because of them.
 #[derive(Debug, Clone, Default)]
-pub struct Paths {
-    entries: BTreeMap<Path, Entry>,
+pub struct PathCheckResults {
+    entries: BTreeMap<PathToCheck, PathCheckEntry>,
     last_number: u64,
     pub(crate) host: Host,
     /// What this node advertises: `abilities` about itself, and `findings` about the nodes that it
     /// checks.
-    pub(crate) abilities: Abilities,
-    pub(crate) findings: Findings,
+    pub(crate) abilities: PortReachability,
+    pub(crate) findings: PathCheckFindings,
     /// The ports of this node at which other nodes' checks through a VIP fail.
     failing_ports: BTreeSet<PortId>,
     /// Since when this node may hold a VIP while no other node runs path checks of its ports. The
     /// wait of [`CHECKER_TIME`] begins then.
     unchecked_since: Option<Time>,
-    /// The number of client connections since the start ([`Clients::total`]) in the proxy's last
-    /// report.
+    /// The number of client connections since the start ([`ClientActivity::total`]) in the proxy's
+    /// last report.
     total_clients: u64,
     /// When this node last served a client at each address of a VIP. It is kept only while other
     /// nodes' path checks of this node fail.
@@ -120,21 +130,21 @@ pub struct Paths {
     paid_until: Time,
 }
 
-impl Paths {
+impl PathCheckResults {
     /// The path and the outcome of each check that has a result.
-    pub fn outcomes(&self) -> impl Iterator<Item = (&Path, Outcome)> {
+    pub fn outcomes(&self) -> impl Iterator<Item = (&PathToCheck, PathCheckOutcome)> {
         self.entries
             .iter()
             .filter_map(|(path, entry)| Some((path, entry.effective_outcome()?)))
     }
 
-    /// The paths whose checks are [blocked](Outcome::Blocked), and which a rule in a firewall would
-    /// repair. The flag is true if real clients are served on the port. Checks of kernel-forwarded
-    /// services are left out, because a forward chain may rightly admit only the clients of a VIP.
-    /// So are those of ports that listen only at a VIP.
-    pub fn checks_blocked_by_firewall(&self) -> impl Iterator<Item = (&Path, bool)> {
+    /// The paths whose checks are [blocked](PathCheckOutcome::Blocked), and which a rule in a
+    /// firewall would repair. The flag is true if real clients are served on the port. Checks of
+    /// kernel-forwarded services are left out, because a forward chain may rightly admit only the
+    /// clients of a VIP. So are those of ports that listen only at a VIP.
+    pub fn checks_blocked_by_firewall(&self) -> impl Iterator<Item = (&PathToCheck, bool)> {
         self.entries.iter().filter_map(|(path, entry)| {
-            let Outcome::Blocked { are_clients_seen } = entry.effective_outcome()? else {
+            let PathCheckOutcome::Blocked { are_clients_seen } = entry.effective_outcome()? else {
                 return None;
             };
             let has_listener = entry.check.backends.is_empty()
@@ -149,7 +159,7 @@ impl Paths {
         })
     }
 
-    pub(crate) fn record_outcome(&mut self, number: u64, outcome: Outcome) {
+    pub(crate) fn record_outcome(&mut self, number: u64, outcome: PathCheckOutcome) {
         if let Some(entry) = self
             .entries
             .values_mut()
@@ -171,7 +181,7 @@ impl Paths {
 
     /// Whether other nodes' path checks through a VIP fail at this port of this node, and no real
     /// client has arrived there since.
-    pub(crate) fn fails_without_clients(&self, port: PortId) -> bool {
+    pub(crate) fn is_own_port_failing_without_clients(&self, port: PortId) -> bool {
         self.failing_ports.contains(&port) && !self.abilities.served_ports.contains(&port)
     }
 
@@ -213,7 +223,7 @@ impl Paths {
 
     /// Records the proxy's report about its clients: their number, and the ports and addresses at
     /// which they were served. Returns whether this node's advertisement changes.
-    pub(crate) fn record_clients(&mut self, clients: &Clients, now: Time) -> bool {
+    pub(crate) fn record_clients(&mut self, clients: &ClientActivity, now: Time) -> bool {
         let new =
             u32::try_from(clients.total.saturating_sub(self.total_clients)).unwrap_or(u32::MAX);
         self.paid_until =
@@ -240,9 +250,9 @@ impl Paths {
     /// With `repeats_failed`, the checks that fail run again at once.
     pub(crate) fn replace_checks(
         &mut self,
-        checks: Vec<Check>,
+        checks: Vec<PlannedPathCheck>,
         repeats_failed: bool,
-    ) -> Option<BTreeMap<u64, Check>> {
+    ) -> Option<BTreeMap<u64, PlannedPathCheck>> {
         let mut before = std::mem::take(&mut self.entries);
         let last_number = self.last_number;
         for check in checks {
@@ -253,8 +263,8 @@ impl Paths {
                     let outcome = known.and_then(|entry| entry.outcome);
                     // The accept queue may no longer be full. The old result would then make a
                     // failing port look open.
-                    let outcome = outcome.filter(|outcome| *outcome != Outcome::Full);
-                    let mut entry = Entry {
+                    let outcome = outcome.filter(|outcome| *outcome != PathCheckOutcome::Full);
+                    let mut entry = PathCheckEntry {
                         number: self.last_number,
                         check,
                         outcome,
@@ -285,7 +295,7 @@ impl Paths {
         now: Time,
     ) -> bool {
         let before = (self.abilities.clone(), self.findings.clone());
-        self.update_abilities(own, members, now);
+        self.update_own_port_reachability(own, members, now);
         for (path, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.fails()) {
             let port = path.port_id();
             let others = members
@@ -307,7 +317,7 @@ impl Paths {
                     Some(id) != path.checked_member() && !node.awaits_check && is_open
                 })
             };
-            entry.blocked = is_blocked.then_some(Outcome::Blocked { are_clients_seen });
+            entry.blocked = is_blocked.then_some(PathCheckOutcome::Blocked { are_clients_seen });
         }
         self.findings = self.collect_findings();
         (&self.abilities, &self.findings) != (&before.0, &before.1)
@@ -315,7 +325,7 @@ impl Paths {
 
     /// Updates what this node advertises about its own ports (`abilities`), such as which of them
     /// are closed, from the results of other nodes' path checks.
-    fn update_abilities(&mut self, own: OwnRole, members: &Members, now: Time) {
+    fn update_own_port_reachability(&mut self, own: OwnRole, members: &Members, now: Time) {
         let OwnRole {
             me,
             is_eligible,
@@ -364,14 +374,14 @@ impl Paths {
 
     /// The checks whose results say something about other nodes. There are none while this node's
     /// conntrack table is full, because its own kernel drops the checks then.
-    fn conclusive_checks(&self) -> impl Iterator<Item = (&Path, &Entry)> {
+    fn conclusive_checks(&self) -> impl Iterator<Item = (&PathToCheck, &PathCheckEntry)> {
         if self.host.is_table_full {
             return btree_map::Iter::default();
         }
         self.entries.iter()
     }
 
-    fn collect_findings(&self) -> Findings {
+    fn collect_findings(&self) -> PathCheckFindings {
         let fails_through_router = self
             .entries
             .iter()
@@ -408,7 +418,7 @@ impl Paths {
                 let closed = closed.into_iter().take(MOST_FINDINGS).collect();
                 Some((member, is_complete.then_some(closed)))
             });
-        Findings {
+        PathCheckFindings {
             closed_ports: closed_ports.collect(),
             failed_checks,
         }
@@ -430,16 +440,16 @@ impl Paths {
                 may_serve: false,
             };
             let (result, outcomes) = holds.entry(leader).or_insert((empty, Vec::new()));
-            result.has_open_port |= entry.outcome == Some(Outcome::Works);
+            result.has_open_port |= entry.outcome == Some(PathCheckOutcome::Works);
             result.may_serve |= entry
                 .effective_outcome()
-                .is_some_and(Outcome::may_serve_clients);
+                .is_some_and(PathCheckOutcome::may_serve_clients);
             if entry.outcome.is_none() {
                 incomplete.insert(leader);
             }
             let outcome = entry
                 .effective_outcome()
-                .filter(|outcome| *outcome != Outcome::Full);
+                .filter(|outcome| *outcome != PathCheckOutcome::Full);
             outcomes.push((path.address.ip(), outcome));
             // A node that still has the VIP itself can't check services that the kernel forwards.
             // Its other checks don't prove that the holder works, so add a missing result: the
@@ -465,7 +475,7 @@ impl Paths {
 
 /// Combines the results of several path checks: `Down` if one fails, else `Unknown` while one is
 /// missing, else `Up`. `None` if no result says anything about the path.
-fn combine_outcomes(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
+fn combine_outcomes(outcomes: &[(IpAddr, Option<PathCheckOutcome>)]) -> Option<Verdict> {
     let with = |wanted| {
         outcomes
             .iter()
@@ -474,15 +484,15 @@ fn combine_outcomes(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
     };
     let working = outcomes
         .iter()
-        .filter(|(_, outcome)| outcome.is_some_and(Outcome::may_serve_clients));
+        .filter(|(_, outcome)| outcome.is_some_and(PathCheckOutcome::may_serve_clients));
     let working: BTreeSet<IpAddr> = working.map(|(ip, _)| *ip).collect();
     // A former holder can't check a VIP while it still has the address. If the address is removed
     // just as the checks begin, the first ones are `Impossible` and the later ones work. The
     // verdict waits until the first ones have been repeated.
-    let is_partial = with(Some(Outcome::Impossible)).any(|ip| working.contains(&ip));
+    let is_partial = with(Some(PathCheckOutcome::Impossible)).any(|ip| working.contains(&ip));
     if outcomes
         .iter()
-        .any(|(_, outcome)| matches!(outcome, Some(Outcome::Fails(_))))
+        .any(|(_, outcome)| matches!(outcome, Some(PathCheckOutcome::Fails(_))))
     {
         Some(Verdict::Down)
     } else if is_partial || with(None).next().is_some() {
@@ -494,7 +504,7 @@ fn combine_outcomes(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
 
 #[cfg(test)]
 mod tests {
-    use super::Outcome::{Fails, Impossible, Works};
+    use super::PathCheckOutcome::{Fails, Impossible, Works};
     use super::*;
 
     #[test]

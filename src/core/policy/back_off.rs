@@ -22,14 +22,14 @@ const RESET_AFTER: Duration = Duration::from_secs(2 * 600);
 /// How often each node has lost one VIP lately. The counts delay the failback to a flapping node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct BackOff {
-    losses: BTreeMap<MemberId, Losses>,
+pub(super) struct FailbackBackOff {
+    losses: BTreeMap<MemberId, VipLossCounts>,
     last_holder: Option<MemberId>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Losses {
+struct VipLossCounts {
     count: u32,
     /// How often this node has handed the VIP to the member since the member last held it.
     offers: u32,
@@ -39,7 +39,7 @@ struct Losses {
     latest: Time,
 }
 
-impl BackOff {
+impl FailbackBackOff {
     /// Records the VIP's present holder. If it has changed, the previous holder has lost the VIP
     /// once more, unless an operator has ordered the move (`is_ordered`).
     pub(super) fn record_holder(&mut self, holder: MemberId, is_ordered: bool, now: Time) {
@@ -72,14 +72,14 @@ impl BackOff {
 
     /// Records that this failing holder hands the VIP to `member`, although that member's ports
     /// failed the path checks during its last hold. The next such try is delayed.
-    pub(super) fn record_try_of_marked_member(&mut self, member: MemberId) {
+    pub(super) fn record_retry_of_failed_holder(&mut self, member: MemberId) {
         let losses = self.losses.entry(member).or_default();
         losses.tries = losses.tries.saturating_add(1);
     }
 
     /// Resets the count of tries for each member that `has_no_mark` selects. These are the members
     /// whose failed path checks from an earlier hold no longer count.
-    pub(super) fn reset_tries_of_unmarked_members(
+    pub(super) fn reset_retries_of_recovered_members(
         &mut self,
         has_no_mark: impl Fn(MemberId) -> bool,
     ) {
@@ -93,7 +93,7 @@ impl BackOff {
     /// The earliest time at which this failing holder may hand the VIP to `member`, whose ports
     /// failed the path checks during its last hold. The first try happens at once. The second waits
     /// for 30 s after the member has lost the VIP, and each further one twice as long.
-    pub(super) fn next_try_at(&self, member: MemberId) -> Time {
+    pub(super) fn next_retry_of_failed_holder_at(&self, member: MemberId) -> Time {
         match self.losses.get(&member) {
             Some(losses) if losses.tries > 0 => {
                 losses.latest + exponential_delay(FIRST_DELAY, losses.tries)
@@ -104,7 +104,7 @@ impl BackOff {
 
     /// Removes the counts of lost VIPs that haven't changed for 20 minutes, and those of the
     /// members for which `keep` is false.
-    pub(super) fn prune_counts(&mut self, keep: impl Fn(MemberId) -> bool, now: Time) {
+    pub(super) fn prune_vip_loss_counts(&mut self, keep: impl Fn(MemberId) -> bool, now: Time) {
         self.losses
             .retain(|id, losses| now < losses.latest + RESET_AFTER && keep(*id));
     }
@@ -160,7 +160,7 @@ mod tests {
     const FLAPPING: MemberId = MemberId(1);
     const STEADY: MemberId = MemberId(2);
 
-    fn lose(back_off: &mut BackOff, is_ordered: bool) -> u64 {
+    fn lose(back_off: &mut FailbackBackOff, is_ordered: bool) -> u64 {
         back_off.record_holder(FLAPPING, false, Time::ZERO);
         back_off.record_holder(STEADY, is_ordered, Time::ZERO);
         back_off.failback_delay(FLAPPING).as_secs()
@@ -168,25 +168,25 @@ mod tests {
 
     #[test]
     fn from_the_fourth_loss_on_the_delay_doubles_from_30_s_to_10_minutes() {
-        let mut back_off = BackOff::default();
+        let mut back_off = FailbackBackOff::default();
         let delays = [false; 10].map(|is_ordered| lose(&mut back_off, is_ordered));
         assert_eq!(delays, [0, 0, 0, 30, 60, 120, 240, 480, 600, 600]);
         for (seconds, delay) in [(1199, 600), (1200, 0)] {
-            back_off.prune_counts(|_| true, Time::ZERO + Duration::from_secs(seconds));
+            back_off.prune_vip_loss_counts(|_| true, Time::ZERO + Duration::from_secs(seconds));
             assert_eq!(back_off.failback_delay(FLAPPING).as_secs(), delay);
         }
     }
 
     #[test]
     fn the_moves_of_an_operator_cause_no_delay() {
-        let mut back_off = BackOff::default();
+        let mut back_off = FailbackBackOff::default();
         let delays = [true; 5].map(|is_ordered| lose(&mut back_off, is_ordered));
         assert_eq!(delays, [0; 5]);
     }
 
     #[test]
     fn a_member_that_did_not_take_the_vip_is_tried_again_after_1_s_and_then_2_s() {
-        let mut back_off = BackOff::default();
+        let mut back_off = FailbackBackOff::default();
         for seconds in [1, 2, 4] {
             back_off.record_hand_over(FLAPPING, Time::ZERO);
             assert_eq!(back_off.failback_delay(FLAPPING).as_secs(), seconds);

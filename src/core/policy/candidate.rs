@@ -8,23 +8,24 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::back_off::BackOff;
-use super::comparison::Comparison;
+use super::back_off::FailbackBackOff;
+use super::comparison::FailureComparison;
 use super::faults::{SETTLING_TIME, VipIndicators};
-use super::neighbours::Neighbours;
-use super::path_checks::PathPolicy;
+use super::neighbours::NeighbourReachability;
+use super::path_checks::PathCheckPolicy;
 use super::ports::RESTART_TIME;
 use super::priority::{
-    Candidacy, Contribution, base_priority_after_move, current_contribution, effective_priority,
+    Candidacy, PriorityContribution, base_priority_after_move, current_contribution,
+    effective_priority,
 };
-use super::standings::{Lead, Standing};
-use crate::election::{self, Own, Rank};
+use super::standings::{LeadOverHolder, Standing};
+use crate::election::{self, OwnCandidacy, Rank};
 use crate::event::Output;
-use crate::local::{Context, Sample};
-use crate::members::{Advertising, Member};
+use crate::local::{Context, IndicatorSample};
+use crate::members::{Member, MemberWithVipEntry};
 use crate::model::{
-    ADDRESS_OWNER, Cause, Fitness, Indicator, LinkState, Mac, MemberId, Placement, Stamp, Time,
-    Tracked, VipId, VipSettings, VipState, hash,
+    ADDRESS_OWNER, Cause, Fitness, Indicator, LinkState, Mac, MemberId, OverrideStamp, Placement,
+    Time, Tracked, VipId, VipSettings, VipState, splitmix64,
 };
 
 /// How long after an operator's `move` the hand-over skips `preempt_delay` and the back-off. A
@@ -67,14 +68,14 @@ pub(crate) struct Candidate {
     pub(crate) mac: Mac,
     /// Whether a gateway on the VIP's interface answers; `None` if it has none.
     pub(crate) reaches_gateway: Option<bool>,
-    pub(crate) neighbours: Neighbours,
-    pub(crate) path: PathPolicy,
+    pub(crate) neighbours: NeighbourReachability,
+    pub(crate) path: PathCheckPolicy,
     pub(super) group: Group,
     /// The node to which an operator has moved the VIP.
     pub(super) moved_to: Option<MemberId>,
     /// The stamp that identifies the operator's latest `move` of the VIP. A higher one is a new
     /// command.
-    move_stamp: Option<Stamp>,
+    move_stamp: Option<OverrideStamp>,
     /// Until when a hand-over skips `preempt_delay` and the back-off, because an operator has just
     /// ordered a `move`.
     pub(super) ordered_until: Time,
@@ -83,7 +84,7 @@ pub(crate) struct Candidate {
     pub(super) hold_down: Option<(Time, Cause)>,
     /// The recent times at which another program removed the VIP's address from this node.
     pub(super) removals: Vec<Time>,
-    pub(super) back_off: BackOff,
+    pub(super) back_off: FailbackBackOff,
 }
 
 /// The failures that this node has and another eligible node doesn't, for one VIP. A difference is
@@ -126,12 +127,12 @@ pub(crate) struct SavedCandidate {
     link: Option<LinkState>,
     mac: Mac,
     reaches_gateway: Option<bool>,
-    neighbours: Neighbours,
-    path: PathPolicy,
+    neighbours: NeighbourReachability,
+    path: PathCheckPolicy,
     standings: BTreeMap<MemberId, Standing>,
     ordered_until: Time,
     hold_down: Option<(Time, Cause)>,
-    back_off: BackOff,
+    back_off: FailbackBackOff,
 }
 
 impl Candidate {
@@ -140,7 +141,7 @@ impl Candidate {
             settings,
             indicators: Arc::default(),
             ineligibility: Some(Cause::Ineligible),
-            candidacy: Candidacy::new(1, [Contribution::Ineligible]),
+            candidacy: Candidacy::new(1, [PriorityContribution::Ineligible]),
             fitness: Fitness::default(),
             disadvantage: Disadvantage::default(),
             standings: BTreeMap::new(),
@@ -153,15 +154,15 @@ impl Candidate {
             // Until the guard has measured the gateway, count it as silent, so that this node
             // doesn't preempt a holder whose gateway answers.
             reaches_gateway: Some(false),
-            neighbours: Neighbours::default(),
-            path: PathPolicy::default(),
+            neighbours: NeighbourReachability::default(),
+            path: PathCheckPolicy::default(),
             group: Group::default(),
             moved_to: None,
             move_stamp: None,
             ordered_until: Time::ZERO,
             hold_down: None,
             removals: Vec::new(),
-            back_off: BackOff::default(),
+            back_off: FailbackBackOff::default(),
         }
     }
 
@@ -205,10 +206,10 @@ impl Candidate {
     /// Records an operator's `move` of the VIP. `to` is the destination, or `None` if no move is in
     /// force. `stamp` identifies the latest command. For 10 s after a new command, the hand-over
     /// skips its usual delays.
-    pub(crate) fn record_move(
+    pub(crate) fn record_operator_move(
         &mut self,
         to: Option<MemberId>,
-        stamp: Option<Stamp>,
+        stamp: Option<OverrideStamp>,
         context: &Context<'_>,
     ) {
         let is_new = std::mem::replace(&mut self.move_stamp, stamp) < stamp;
@@ -231,18 +232,18 @@ impl Candidate {
         &mut self,
         term: Option<u32>,
         context: &Context<'_>,
-    ) -> Vec<Sample> {
+    ) -> Vec<IndicatorSample> {
         let vip = &self.settings;
         let mut samples = if self.follows_group_leader() {
             // The leader measures the ports of the whole group.
-            self.path = PathPolicy::default();
+            self.path = PathCheckPolicy::default();
             Vec::new()
         } else {
             self.path
                 .measure_ports(vip, &self.indicators, term, context)
         };
         let gateway = Indicator::Gateway(vip.id);
-        samples.push(Sample::from_continuous_state(
+        samples.push(IndicatorSample::from_continuous_state(
             gateway,
             self.reaches_gateway,
             SETTLING_TIME,
@@ -250,7 +251,7 @@ impl Candidate {
         for ip in &vip.addresses {
             let is_missing = context.node.paths.host.without_default_route.contains(ip);
             let route = Indicator::DefaultRoute(*ip);
-            samples.push(Sample::from_continuous_state(
+            samples.push(IndicatorSample::from_continuous_state(
                 route,
                 Some(!is_missing),
                 SETTLING_TIME,
@@ -286,7 +287,7 @@ impl Candidate {
         }
         self.update_back_off(holder, context);
         let order = self.neighbours.update(&self.settings, context);
-        self.update_own_failures(context);
+        self.update_failures_that_peers_lack(context);
         self.update_fitness(state, other_holder, context);
         self.update_candidacy(is_holding, context);
         self.update_eligibility(is_holding, context);
@@ -309,22 +310,22 @@ impl Candidate {
             let cause = vip.and_then(|vip| vip.ineligibility);
             !matches!(cause, Some(Cause::Drain | Cause::Shutdown))
         };
-        self.back_off.prune_counts(is_in_service, now);
+        self.back_off.prune_vip_loss_counts(is_in_service, now);
         // A holder has no mark during its try, so only the advertisement of a backup counts.
-        self.back_off.reset_tries_of_unmarked_members(|id| {
+        self.back_off.reset_retries_of_recovered_members(|id| {
             let vip = members.advertised_vip_entry(id, self.settings.id);
             vip.is_some_and(|vip| vip.state == VipState::Backup && !vip.is_marked)
         });
     }
 
     /// The faults and failed tracked checks of this VIP in which this node and `member` differ.
-    pub(super) fn compare_with(&self, member: &Member, context: &Context<'_>) -> Comparison {
-        Comparison::new(&self.settings, &self.indicators, member, context)
+    pub(super) fn compare_with(&self, member: &Member, context: &Context<'_>) -> FailureComparison {
+        FailureComparison::new(&self.settings, &self.indicators, member, context)
     }
 
     /// Compares this node with each other eligible node, and stores in `disadvantage` the failures
     /// that this node has and one of them doesn't.
-    fn update_own_failures(&mut self, context: &Context<'_>) {
+    fn update_failures_that_peers_lack(&mut self, context: &Context<'_>) {
         let mut found = Disadvantage::default();
         for other in context.members.eligible(self.settings.id, context.now) {
             let comparison = self.compare_with(other.member, context);
@@ -336,7 +337,7 @@ impl Candidate {
             {
                 found.may_have_more_faults = true;
             }
-            if comparison.awaits_proof() {
+            if comparison.has_unconfirmed_own_failure() {
                 found.awaits_proof = true;
             }
             found.indicators.extend(comparison.proven_faults);
@@ -351,11 +352,11 @@ impl Candidate {
     fn update_fitness(
         &mut self,
         state: VipState,
-        other_holder: Option<Advertising<'_>>,
+        other_holder: Option<MemberWithVipEntry<'_>>,
         context: &Context<'_>,
     ) {
         let is_holder = state == VipState::Active;
-        let mut with_holder = Comparison::default();
+        let mut with_holder = FailureComparison::default();
         let mut not_ready = None;
         if let Some(holder) = other_holder {
             with_holder = self.compare_with(holder.member, context);
@@ -432,7 +433,7 @@ impl Candidate {
     pub(super) fn tracked_contributions<'a>(
         &'a self,
         context: &Context<'a>,
-    ) -> impl Iterator<Item = (Tracked, Contribution)> + use<'a> {
+    ) -> impl Iterator<Item = (Tracked, PriorityContribution)> + use<'a> {
         let services = &context.node.services;
         let track = self.settings.track.iter();
         track.map(|&(tracked, weight)| (tracked, current_contribution(tracked, weight, services)))
@@ -491,9 +492,9 @@ impl Candidate {
     }
 
     /// This node's eligibility, rank and probe settings, in the form that the VIP's election reads.
-    pub(crate) fn election_input(&self, context: &Context<'_>) -> Own {
+    pub(crate) fn election_input(&self, context: &Context<'_>) -> OwnCandidacy {
         let rank = self.rank(context);
-        Own {
+        OwnCandidacy {
             ineligibility: self.ineligibility,
             wants_vip: context.node.guard_runs && !self.waits_for_starting_node(rank, context),
             rank,
@@ -538,12 +539,14 @@ impl Candidate {
         if members.has_unseen_node(me) {
             return true;
         }
-        members.starting(self.settings.id, now).any(|other| {
-            let mut theirs = Rank::of_member(&other);
-            // A starting node has not measured its faults yet.
-            theirs.faults = rank.faults;
-            theirs > rank
-        })
+        members
+            .members_starting_up(self.settings.id, now)
+            .any(|other| {
+                let mut theirs = Rank::of_member(&other);
+                // A starting node has not measured its faults yet.
+                theirs.faults = rank.faults;
+                theirs > rank
+            })
     }
 
     pub(crate) fn begin_hold(&mut self, context: &Context<'_>) {
@@ -560,8 +563,8 @@ impl Candidate {
         self.back_off.record_hand_over(to, context.now);
         let successor = context.members.advertised_vip_entry(to, self.settings.id);
         let is_marked = successor.is_some_and(|vip| vip.fitness.hidden_faults > 0);
-        if is_marked && matches!(self.lead_of(to), Lead::Escape(_)) {
-            self.back_off.record_try_of_marked_member(to);
+        if is_marked && matches!(self.lead_of(to), LeadOverHolder::Escape(_)) {
+            self.back_off.record_retry_of_failed_holder(to);
         }
         for indicator in &self.disadvantage.indicators {
             if let Indicator::Listener(address) = indicator {
@@ -597,7 +600,8 @@ impl Candidate {
     pub(crate) fn is_stable(&self, context: &Context<'_>) -> bool {
         // A holder that lacks the backends of a required service stays eligible only for a while.
         let mut contributions = self.tracked_contributions(context);
-        if self.candidacy.eligible && contributions.any(|(_, one)| one == Contribution::Ineligible)
+        if self.candidacy.eligible
+            && contributions.any(|(_, one)| one == PriorityContribution::Ineligible)
         {
             return false;
         }
@@ -634,5 +638,5 @@ impl Candidate {
 /// A member's position in the order of a VIP with `placement = "spread"`, by rendezvous hashing.
 /// The highest value comes first.
 pub(super) fn rendezvous_position(vip: VipId, member: MemberId) -> u16 {
-    (hash(hash(vip.0) ^ member.0) >> 48) as u16
+    (splitmix64(splitmix64(vip.0) ^ member.0) >> 48) as u16
 }

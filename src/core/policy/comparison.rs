@@ -28,7 +28,7 @@ pub(super) struct Failures {
 /// The failures in which this node and another one differ, for one VIP. A failure of this node is
 /// *proven* when both nodes have confirmed their different results.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Comparison {
+pub(super) struct FailureComparison {
     pub(super) theirs: Failures,
     /// The failures that only this node has, confirmed or not.
     pub(super) own: Failures,
@@ -50,7 +50,7 @@ pub(super) struct Comparison {
 /// How far it is confirmed that a failure of this node doesn't affect another node. Only a
 /// confirmed difference counts against this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Proof {
+enum DifferenceProof {
     /// Both nodes have confirmed their different results.
     Complete,
     /// The next run of the check will confirm the difference between the two nodes, or end it.
@@ -62,7 +62,7 @@ enum Proof {
     Impossible,
 }
 
-impl Proof {
+impl DifferenceProof {
     /// How far it is confirmed that `indicator`, a check or other measurement, fails on this node
     /// and passes on `member`.
     fn for_indicator(indicator: Indicator, member: &Member, context: &Context<'_>) -> Self {
@@ -80,7 +80,7 @@ impl Proof {
             return Self::Impossible;
         }
         if matches!(indicator, Indicator::Service(_)) {
-            if node.has_other_drains_than(member) {
+            if node.drained_backends_differ_from(member) {
                 // The drain of the last backend reaches the nodes at different times.
                 return Self::AwaitsRun;
             }
@@ -103,7 +103,7 @@ impl Proof {
     }
 }
 
-impl Comparison {
+impl FailureComparison {
     /// Compares this node's results with those that a member advertises.
     pub(super) fn new(
         vip: &VipSettings,
@@ -137,9 +137,9 @@ impl Comparison {
             }
             if fails_here && !other_fails {
                 self.own.faults = self.own.faults.saturating_add(1);
-                let proof = Proof::for_indicator(indicator, member, context);
+                let proof = DifferenceProof::for_indicator(indicator, member, context);
                 self.record_pending_proof(proof);
-                if proof == Proof::Complete {
+                if proof == DifferenceProof::Complete {
                     self.proven_faults.push(indicator);
                 }
             }
@@ -179,9 +179,9 @@ impl Comparison {
             if own_points >= their_points {
                 continue;
             }
-            let proof = Proof::for_indicator(indicator, member, context);
+            let proof = DifferenceProof::for_indicator(indicator, member, context);
             self.record_pending_proof(proof);
-            if proof != Proof::Complete {
+            if proof != DifferenceProof::Complete {
                 self.unproven_points += their_points.points() - own_points.points();
             } else if weight.is_failure(own) {
                 self.proven_checks.push(indicator);
@@ -189,17 +189,17 @@ impl Comparison {
         }
     }
 
-    fn record_pending_proof(&mut self, proof: Proof) {
+    fn record_pending_proof(&mut self, proof: DifferenceProof) {
         match proof {
-            Proof::AwaitsRun => self.awaits_run = true,
-            Proof::AwaitsMinute => self.awaits_minute = true,
-            Proof::Complete | Proof::Impossible => {}
+            DifferenceProof::AwaitsRun => self.awaits_run = true,
+            DifferenceProof::AwaitsMinute => self.awaits_minute = true,
+            DifferenceProof::Complete | DifferenceProof::Impossible => {}
         }
     }
 
     /// Whether this node has a failure that the other node doesn't report, and that difference may
     /// still be confirmed.
-    pub(super) fn awaits_proof(&self) -> bool {
+    pub(super) fn has_unconfirmed_own_failure(&self) -> bool {
         self.awaits_run || self.awaits_minute
     }
 

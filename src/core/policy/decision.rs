@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::candidate::Candidate;
-use super::comparison::{Comparison, Failures};
-use super::standings::Lead;
+use super::comparison::{FailureComparison, Failures};
+use super::standings::LeadOverHolder;
 use crate::election::Rank;
 use crate::local::Context;
-use crate::members::Advertising;
+use crate::members::MemberWithVipEntry;
 use crate::model::{
     ADDRESS_OWNER, Cause, HandOverRefusal, Holder, MemberId, Reason, Time, VipState,
 };
@@ -34,7 +34,7 @@ pub(crate) fn decide_hand_over(
     rebalance_target: Option<MemberId>,
     context: &Context<'_>,
 ) -> Decision {
-    let choice = Choice {
+    let choice = HandOverChoice {
         own,
         term,
         held_for,
@@ -47,10 +47,10 @@ pub(crate) fn decide_hand_over(
     if own.follows_group_leader() {
         return choice.hand_over_to_group_holder();
     }
-    if let Some(decision) = choice.escape_from_own_failure() {
+    if let Some(decision) = choice.hand_over_after_own_failure() {
         return decision;
     }
-    if let Some(decision) = choice.hand_back_after_failed_try() {
+    if let Some(decision) = choice.hand_back_if_ports_fail_again() {
         return decision;
     }
     if let Some(decision) = choice.move_speculatively() {
@@ -63,7 +63,7 @@ pub(crate) fn decide_hand_over(
 }
 
 /// The inputs from which a VIP's holder decides whether to hand the VIP over, and to which node.
-struct Choice<'a> {
+struct HandOverChoice<'a> {
     own: &'a Candidate,
     term: u32,
     held_for: Duration,
@@ -72,7 +72,7 @@ struct Choice<'a> {
 }
 
 /// The kinds of hand-over, in the order in which the holder considers them.
-impl<'a> Choice<'a> {
+impl<'a> HandOverChoice<'a> {
     /// Chooses the successor of a holder that is no longer eligible for the VIP. The best candidate
     /// that can take the VIP gets it at once. Only a drained holder keeps the VIP until its
     /// successor is able to take it.
@@ -80,7 +80,7 @@ impl<'a> Choice<'a> {
         // The advertisements can't show yet which nodes receive a new holder.
         let is_new = self.held_for < self.own.settings.advertisement_interval * 2;
         let may_receive =
-            |other: &Advertising<'_>| is_new || self.reports_this_node_as_holder(other);
+            |other: &MemberWithVipEntry<'_>| is_new || self.reports_this_node_as_holder(other);
         // A node that can take the VIP comes before a better one that can't.
         let first = self.alive_candidates().max_by_key(|other| {
             let has_majority = !self.lacks_majority(other);
@@ -123,10 +123,11 @@ impl<'a> Choice<'a> {
     /// Decides on an *escape*: a hand-over because a check or other measurement is proven to fail
     /// on the holder and to pass on a better node. Unlike a failback, an escape isn't delayed by
     /// the successor's earlier losses of the VIP. `None` if no escape is due.
-    fn escape_from_own_failure(&self) -> Option<Decision> {
+    fn hand_over_after_own_failure(&self) -> Option<Decision> {
         let Context { node, now, .. } = *self.context;
         let next = self.best_candidate(|other| {
-            self.cause_of_escape(other).is_some() && self.why_escape_waits(other).is_none()
+            self.own_failure_as_hand_over_cause(other).is_some()
+                && self.why_hand_over_after_failure_waits(other).is_none()
         })?;
         // The proof of a still better node is usually only a moment behind. Without this wait the VIP
         // would move twice.
@@ -137,25 +138,35 @@ impl<'a> Choice<'a> {
         {
             return Some(self.refuse_hand_over(&next, Reason::BetterNodeExpected));
         }
-        Some(hand_over_to(&next, self.cause_of_escape(&next)?))
+        Some(hand_over_to(
+            &next,
+            self.own_failure_as_hand_over_cause(&next)?,
+        ))
     }
 
     /// The cause to report if the holder hands the VIP to `other` because of a proven failure of
     /// its own (an *escape*). `None` if the holder has no such reason to hand it to `other`.
-    fn cause_of_escape(&self, other: &Advertising<'_>) -> Option<Cause> {
+    fn own_failure_as_hand_over_cause(&self, other: &MemberWithVipEntry<'_>) -> Option<Cause> {
         match self.own.lead_of(other.id) {
-            Lead::Escape(Some(fault)) => Some(fault),
+            LeadOverHolder::Escape(Some(fault)) => Some(fault),
             // `preempt = false` stops each move for which only the priority speaks.
-            Lead::Escape(None) if other.vip.fitness.preempts => Some(cause_of_preemption(other)),
-            Lead::Escape(None) | Lead::Ahead | Lead::Equal | Lead::Behind => None,
+            LeadOverHolder::Escape(None) if other.vip.fitness.preempts => {
+                Some(cause_of_preemption(other))
+            }
+            LeadOverHolder::Escape(None)
+            | LeadOverHolder::Ahead
+            | LeadOverHolder::Equal
+            | LeadOverHolder::Behind => None,
         }
     }
 
     /// Why a holder with a proven failure doesn't hand the VIP to the better candidate `other` yet.
     /// `None` if the hand-over can happen now.
-    fn why_escape_waits(&self, other: &Advertising<'_>) -> Option<Reason> {
+    fn why_hand_over_after_failure_waits(&self, other: &MemberWithVipEntry<'_>) -> Option<Reason> {
         let is_marked = other.vip.fitness.hidden_faults > 0;
-        if is_marked && self.context.now < self.own.back_off.next_try_at(other.id) {
+        if is_marked
+            && self.context.now < self.own.back_off.next_retry_of_failed_holder_at(other.id)
+        {
             return Some(Reason::FailedTry);
         }
         self.why_successor_not_ready(other)
@@ -165,8 +176,8 @@ impl<'a> Choice<'a> {
     /// although its ports had failed the path checks in an earlier hold, and they fail again. The
     /// previous holder gets the VIP despite its own fault, because it can serve clients. `None` if
     /// that doesn't apply.
-    fn hand_back_after_failed_try(&self) -> Option<Decision> {
-        let id = self.own.path.holder_before_failed_try()?;
+    fn hand_back_if_ports_fail_again(&self) -> Option<Decision> {
+        let id = self.own.path.previous_holder_if_ports_fail_again()?;
         let previous = self.best_candidate(|other| other.id == id)?;
         // An address owner would take the VIP back at once, and a previous holder without a working
         // port would be no better than this node.
@@ -182,7 +193,7 @@ impl<'a> Choice<'a> {
     /// Whether the former holder `other` could serve clients again. It needs a path-checked port
     /// that has no fault there and didn't fail during its last hold. If the VIP follows a primary
     /// database, it also must not fail a tracked check that this node passes.
-    fn can_serve_clients(&self, other: &Advertising<'_>) -> bool {
+    fn can_serve_clients(&self, other: &MemberWithVipEntry<'_>) -> bool {
         let indicators = &self.own.indicators;
         if indicators.follows_primary && self.compare_with(other).theirs.has_failed_check {
             return false;
@@ -215,7 +226,7 @@ impl<'a> Choice<'a> {
         if let Some(reason) = self.why_successor_not_ready(&next) {
             return Some(self.refuse_hand_over(&next, reason));
         }
-        if self.awaits_proof(&next) {
+        if self.has_unconfirmed_own_failure(&next) {
             // The candidate may only be the first to notice a repair of all nodes.
             return Some(self.refuse_hand_over(&next, Reason::AwaitsProof));
         }
@@ -225,8 +236,8 @@ impl<'a> Choice<'a> {
     /// The node that gets the VIP when no port of this holder answers (a speculative move). That is
     /// the best node whose ports didn't fail during its own last hold. If there is none, it is the
     /// node whose next try has been due for longest.
-    fn speculative_destination(&self) -> Option<Advertising<'a>> {
-        let is_due = |other: &Advertising<'_>| {
+    fn speculative_destination(&self) -> Option<MemberWithVipEntry<'a>> {
+        let is_due = |other: &MemberWithVipEntry<'_>| {
             self.context.now >= self.speculative_move_due_at(other)
                 && self.may_get_speculative_move(other)
         };
@@ -241,7 +252,7 @@ impl<'a> Choice<'a> {
 
     /// The earliest time at which a holder whose ports don't answer may hand the VIP to `other`, to
     /// try whether it works there (a speculative move).
-    fn speculative_move_due_at(&self, other: &Advertising<'_>) -> Time {
+    fn speculative_move_due_at(&self, other: &MemberWithVipEntry<'_>) -> Time {
         let own = self.own;
         let time_for_others =
             own.path.grace_period(&own.indicators) * self.alive_candidates().count() as u32;
@@ -252,7 +263,7 @@ impl<'a> Choice<'a> {
     /// Whether a holder whose ports don't answer may try `other` as the next holder. It skips a
     /// node that can't take over at once, has a failure that the holder doesn't have, or has a
     /// fault at each port.
-    fn may_get_speculative_move(&self, other: &Advertising<'_>) -> bool {
+    fn may_get_speculative_move(&self, other: &MemberWithVipEntry<'_>) -> bool {
         let own = self.own;
         if other.vip.is_marked && !own.path.has_answered {
             // A marked node is tried again only if a port has ever answered. Otherwise the firewalls
@@ -299,18 +310,18 @@ impl<'a> Choice<'a> {
 
     /// Whether this working holder should hand the VIP to `other`, now or after a delay. `other`
     /// has to be better, or equal and short of VIPs, and has to be allowed to preempt.
-    fn qualifies_for_failback(&self, other: &Advertising<'_>) -> bool {
+    fn qualifies_for_failback(&self, other: &MemberWithVipEntry<'_>) -> bool {
         let is_better = match self.own.lead_of(other.id) {
-            Lead::Ahead => true,
-            Lead::Equal => self.rebalance_target == Some(other.id),
-            Lead::Behind | Lead::Escape(_) => false,
+            LeadOverHolder::Ahead => true,
+            LeadOverHolder::Equal => self.rebalance_target == Some(other.id),
+            LeadOverHolder::Behind | LeadOverHolder::Escape(_) => false,
         };
         is_better && self.own.may_fail_back_to(other, self.context)
     }
 
     /// Why this working holder doesn't hand the VIP to the better candidate `other` yet (a
     /// failback). `None` if the hand-over can happen now.
-    fn why_failback_waits(&self, other: &Advertising<'_>) -> Option<Reason> {
+    fn why_failback_waits(&self, other: &MemberWithVipEntry<'_>) -> Option<Reason> {
         let Context { node, now, .. } = *self.context;
         if self.own.is_move_ordered_to(other.id, now) {
             return self.why_successor_not_ready(other);
@@ -336,13 +347,14 @@ impl<'a> Choice<'a> {
     /// reason.
     fn keep_vip(&self) -> Decision {
         let waiting = self.best_candidate(|other| {
-            self.cause_of_escape(other).is_some() || self.awaits_proof(other)
+            self.own_failure_as_hand_over_cause(other).is_some()
+                || self.has_unconfirmed_own_failure(other)
         });
         let Some(waiting) = waiting else {
             return Decision::Keep(None);
         };
         let own_rank = self.own.rank(self.context);
-        let is_proven = self.cause_of_escape(&waiting).is_some();
+        let is_proven = self.own_failure_as_hand_over_cause(&waiting).is_some();
         if !is_proven
             && Rank::of_member(&waiting)
                 .compare_without_tie_breakers(own_rank)
@@ -351,7 +363,7 @@ impl<'a> Choice<'a> {
             // The proof would move nothing.
             return Decision::Keep(None);
         }
-        let reason = if let Some(reason) = self.why_escape_waits(&waiting) {
+        let reason = if let Some(reason) = self.why_hand_over_after_failure_waits(&waiting) {
             reason
         } else if self.compare_with(&waiting).awaits_minute {
             Reason::Unsteady
@@ -363,19 +375,19 @@ impl<'a> Choice<'a> {
 }
 
 /// The queries about the other candidates on which the holder's decision is based.
-impl<'a> Choice<'a> {
+impl<'a> HandOverChoice<'a> {
     /// The alive candidate with the highest rank, among those for which `accepts` is true.
     fn best_candidate(
         &self,
-        accepts: impl Fn(&Advertising<'a>) -> bool,
-    ) -> Option<Advertising<'a>> {
+        accepts: impl Fn(&MemberWithVipEntry<'a>) -> bool,
+    ) -> Option<MemberWithVipEntry<'a>> {
         self.alive_candidates()
             .filter(accepts)
             .max_by_key(Rank::of_member)
     }
 
     /// The other nodes that are candidates for the VIP, and whose advertisements arrive in time.
-    fn alive_candidates(&self) -> impl Iterator<Item = Advertising<'a>> {
+    fn alive_candidates(&self) -> impl Iterator<Item = MemberWithVipEntry<'a>> {
         let Context { members, now, .. } = *self.context;
         let candidates = members.candidates(self.own.settings.id, now);
         candidates.filter(move |other| other.member.is_alive(now))
@@ -383,12 +395,17 @@ impl<'a> Choice<'a> {
 
     /// Returns the decision to keep the VIP instead of handing it to `other`. The holder advertises
     /// `reason`, and the remaining seconds if the reason is a delay.
-    fn refuse_hand_over(&self, other: &Advertising<'_>, reason: Reason) -> Decision {
+    fn refuse_hand_over(&self, other: &MemberWithVipEntry<'_>, reason: Reason) -> Decision {
         let now = self.context.now;
         let seconds = match self.own.failback_delay(other, now) {
             Some(delay) if delay.reason == reason => delay.until.since(now).as_secs() + 1,
             _ if reason == Reason::FailedTry => {
-                self.own.back_off.next_try_at(other.id).since(now).as_secs() + 1
+                self.own
+                    .back_off
+                    .next_retry_of_failed_holder_at(other.id)
+                    .since(now)
+                    .as_secs()
+                    + 1
             }
             _ => 0,
         };
@@ -400,20 +417,20 @@ impl<'a> Choice<'a> {
     }
 
     /// The faults and failed tracked checks in which this holder and the candidate `other` differ.
-    fn compare_with(&self, other: &Advertising<'_>) -> Comparison {
+    fn compare_with(&self, other: &MemberWithVipEntry<'_>) -> FailureComparison {
         self.own.compare_with(other.member, self.context)
     }
 
     /// Whether this holder has a failure that `other` doesn't report, and the two nodes have yet to
     /// confirm that difference. Until then the failure doesn't move the VIP.
-    fn awaits_proof(&self, other: &Advertising<'_>) -> bool {
-        self.compare_with(other).awaits_proof()
+    fn has_unconfirmed_own_failure(&self, other: &MemberWithVipEntry<'_>) -> bool {
+        self.compare_with(other).has_unconfirmed_own_failure()
     }
 
     /// Why `other` isn't ready to replace a failing holder; `None` if it is. A successor has to
     /// receive the holder's advertisements, be able to get the votes, and have results for its own
     /// checks.
-    fn why_successor_not_ready(&self, other: &Advertising<'_>) -> Option<Reason> {
+    fn why_successor_not_ready(&self, other: &MemberWithVipEntry<'_>) -> Option<Reason> {
         if let Some(reason) = self.why_no_takeover(other) {
             return Some(reason);
         }
@@ -426,7 +443,7 @@ impl<'a> Choice<'a> {
 
     /// Whether `other` advertises this node, with its present term, as the VIP's holder. That shows
     /// that it receives this node's advertisements.
-    fn reports_this_node_as_holder(&self, other: &Advertising<'_>) -> bool {
+    fn reports_this_node_as_holder(&self, other: &MemberWithVipEntry<'_>) -> bool {
         let hold = Holder {
             member: self.context.me,
             term: self.term,
@@ -436,7 +453,7 @@ impl<'a> Choice<'a> {
 
     /// Why `other` would not acquire the VIP at once, with all its connections, if this holder
     /// released it now. `None` if it would.
-    fn why_no_takeover(&self, other: &Advertising<'_>) -> Option<Reason> {
+    fn why_no_takeover(&self, other: &MemberWithVipEntry<'_>) -> Option<Reason> {
         if self.reports_this_node_as_holder(other) {
             self.why_unable_to_acquire(other)
         } else {
@@ -447,7 +464,7 @@ impl<'a> Choice<'a> {
     /// Why `other` could not acquire the VIP at once even if it received this holder's resignation:
     /// its guard process doesn't run yet, the connection sync to it is unfinished, or it lacks a
     /// majority. `None` if it could.
-    fn why_unable_to_acquire(&self, other: &Advertising<'_>) -> Option<Reason> {
+    fn why_unable_to_acquire(&self, other: &MemberWithVipEntry<'_>) -> Option<Reason> {
         let node = self.context.node;
         if !other.member.advertisement().guard_runs {
             Some(Reason::GuardStarting)
@@ -462,8 +479,8 @@ impl<'a> Choice<'a> {
 
     /// Whether a candidate would get too few votes for a majority now. Always false with `quorum =
     /// "none"`.
-    fn lacks_majority(&self, other: &Advertising<'_>) -> bool {
-        let Advertising { id, member, .. } = *other;
+    fn lacks_majority(&self, other: &MemberWithVipEntry<'_>) -> bool {
+        let MemberWithVipEntry { id, member, .. } = *other;
         let Context {
             me,
             members,
@@ -476,7 +493,7 @@ impl<'a> Choice<'a> {
         // Count the votes of the members that are connected to the candidate, of the candidate
         // itself, and of this node.
         let connected = members
-            .with_two_way_unicast_to(id, member, now)
+            .members_with_two_way_unicast_to(id, member, now)
             .chain([(id, member)]);
         let voting = connected.filter(|(_, voter)| voter.advertisement().can_vote);
         let mut votes: Vec<_> = voting.map(|(id, voter)| (id, voter.voters())).collect();
@@ -488,7 +505,7 @@ impl<'a> Choice<'a> {
 
     /// Whether a better member than `successor` would soon take the VIP from it, so that the VIP
     /// would move twice.
-    fn expects_better_successor(&self, successor: &Advertising<'_>) -> bool {
+    fn expects_better_successor(&self, successor: &MemberWithVipEntry<'_>) -> bool {
         let Context {
             members, node, now, ..
         } = *self.context;
@@ -500,7 +517,7 @@ impl<'a> Choice<'a> {
             if !is_contender || !is_above || !other.member.is_alive_or_suspect(now) {
                 continue;
             }
-            if self.awaits_proof(&other) {
+            if self.has_unconfirmed_own_failure(&other) {
                 return true;
             }
             // The member's advertisements are late, or it may not have received this new hold yet.
@@ -513,13 +530,13 @@ impl<'a> Choice<'a> {
     }
 }
 
-fn hand_over_to(successor: &Advertising<'_>, cause: Cause) -> Decision {
+fn hand_over_to(successor: &MemberWithVipEntry<'_>, cause: Cause) -> Decision {
     Decision::HandOver(Some(successor.id), cause)
 }
 
 /// The cause to report for a hand-over that only the successor's priority justifies: an operator's
 /// `move` if that names the successor, and otherwise the priority.
-fn cause_of_preemption(successor: &Advertising<'_>) -> Cause {
+fn cause_of_preemption(successor: &MemberWithVipEntry<'_>) -> Cause {
     if successor.vip.fitness.is_destination {
         Cause::Moved
     } else {

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::candidate::Candidate;
-use super::priority::{Candidacy, Contribution};
+use super::priority::{Candidacy, PriorityContribution};
 use crate::guard::record_and_count_recent;
 use crate::local::Context;
-use crate::members::Advertising;
+use crate::members::MemberWithVipEntry;
 use crate::model::{AdminState, Cause, Indicator, LinkState, Reason, Time, Tracked, Verdict};
 use crate::services::Service;
 
@@ -29,7 +29,7 @@ impl Candidate {
             Some(Cause::OtherVersion)
         } else if !self.candidacy.eligible {
             Some(Cause::Ineligible)
-        } else if let Some((_, cause)) = self.hold_down_at(context.now) {
+        } else if let Some((_, cause)) = self.active_hold_down(context.now) {
             Some(cause)
         } else if self.group.has_ineligible_vip {
             Some(Cause::Group)
@@ -88,7 +88,7 @@ impl Candidate {
     pub(super) fn update_candidacy(&mut self, is_holding: bool, context: &Context<'_>) {
         let mut eligible = true;
         for (tracked, contribution) in self.tracked_contributions(context) {
-            if contribution != Contribution::Ineligible {
+            if contribution != PriorityContribution::Ineligible {
                 continue;
             }
             // One failed connection of a client can be all that has happened, so a holder waits.
@@ -152,7 +152,7 @@ impl Candidate {
     /// looks.
     pub(super) fn not_ready_reason(
         &self,
-        holder: Advertising<'_>,
+        holder: MemberWithVipEntry<'_>,
         context: &Context<'_>,
     ) -> Option<Reason> {
         let services = &context.node.services;
@@ -166,7 +166,7 @@ impl Candidate {
         if track.any(|(tracked, _)| services.tracked_result(*tracked).verdict == Verdict::Unknown) {
             return Some(Reason::TrackUnchecked);
         }
-        if services.has_unconfirmed_verdict(holder.id) {
+        if services.has_tentative_verdict_differing_from(holder.id) {
             // A node that starts takes its first result as the verdict, so a former primary database
             // would skip `rise`. And on a node that was cut off, a backup can be up again before
             // the primary is.
@@ -182,12 +182,18 @@ impl Candidate {
 
     /// Whether this node's priority may fall to that of the holder in a few seconds, because a backend is
     /// down only here.
-    fn may_lose_priority_lead(&self, holder: Advertising<'_>, context: &Context<'_>) -> bool {
+    fn may_lose_priority_lead(
+        &self,
+        holder: MemberWithVipEntry<'_>,
+        context: &Context<'_>,
+    ) -> bool {
         let services = &context.node.services;
         let mut points_at_stake = 0;
         for &(tracked, weight) in &self.settings.track {
             if let Tracked::Service(id) = tracked
-                && services.get(id).is_some_and(Service::may_lose_backend_soon)
+                && services
+                    .get(id)
+                    .is_some_and(Service::has_backend_newly_down_only_here)
                 && weight.is_reduced_by_lost_backends(services.tracked_result(tracked))
             {
                 points_at_stake += i32::from(weight.weight).abs();
@@ -199,7 +205,7 @@ impl Candidate {
     }
 
     /// Whether a path check is still missing that could show a closed port of this backup.
-    fn awaits_path_checks(&self, holder: Advertising<'_>, context: &Context<'_>) -> bool {
+    fn awaits_path_checks(&self, holder: MemberWithVipEntry<'_>, context: &Context<'_>) -> bool {
         let own = &context.node.paths.abilities;
         if self.indicators.ports.is_empty() {
             return false;
@@ -227,7 +233,7 @@ impl Candidate {
     }
 
     /// The end and the cause of this node's hold-down; `None` if it isn't in one.
-    pub(crate) fn hold_down_at(&self, now: Time) -> Option<(Time, Cause)> {
+    pub(crate) fn active_hold_down(&self, now: Time) -> Option<(Time, Cause)> {
         self.hold_down.filter(|(until, _)| now < *until)
     }
 }

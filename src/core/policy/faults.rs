@@ -20,7 +20,7 @@ pub(super) const SETTLING_TIME: Duration = Duration::from_millis(2500);
 
 /// An address and port at which a VIP has clients.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Port {
+pub(super) struct VipPort {
     /// The service that listens at this port. `None` for one of `local_ports`, which a local
     /// program serves.
     pub(super) service: Option<ServiceId>,
@@ -32,9 +32,9 @@ pub(super) struct Port {
     pub(super) own_id: Option<PortId>,
 }
 
-impl Port {
+impl VipPort {
     /// Whether the port is one of `local_ports`, so that a local program serves it.
-    pub(super) fn is_local(&self) -> bool {
+    pub(super) fn is_served_by_local_program(&self) -> bool {
         self.service.is_none()
     }
 
@@ -49,7 +49,7 @@ impl Port {
         if self.has_path_checks() {
             indicators.push(Indicator::Port(self.service, self.address));
         }
-        if self.is_local() {
+        if self.is_served_by_local_program() {
             indicators.push(Indicator::Listener(self.address));
         }
         indicators
@@ -86,7 +86,7 @@ impl Port {
 pub(crate) struct VipIndicators {
     pub(crate) faults: BTreeMap<IndicatorId, Indicator>,
     pub(crate) addresses: Vec<IpAddr>,
-    pub(super) ports: Vec<Port>,
+    pub(super) ports: Vec<VipPort>,
     /// A `notify` command or a router has to act before clients arrive at a new holder.
     pub(super) moves_externally: bool,
     pub(super) has_notify: bool,
@@ -182,7 +182,7 @@ impl VipIndicators {
         address: SocketAddr,
         own_id: Option<PortId>,
     ) {
-        let port = Port {
+        let port = VipPort {
             service,
             address,
             id: PortId::new(service.unwrap_or_default(), address),
@@ -200,7 +200,10 @@ impl VipIndicators {
             let result = context.node.results.get(id, context.now);
             result.fails() && context.now >= result.since + SETTLING_TIME
         };
-        let local = self.ports.iter().filter(|port| port.is_local());
+        let local = self
+            .ports
+            .iter()
+            .filter(|port| port.is_served_by_local_program());
         local.map(|port| port.address).filter(is_missing).collect()
     }
 

@@ -27,7 +27,7 @@ pub(crate) fn update_group_states(
         // A VIP that a reload has just added has no state of its interface yet. That must not make
         // the node ineligible for the rest of the group.
         let host_ineligibility = vip.link.and(vip.host_ineligibility(context));
-        if host_ineligibility.is_some() || vip.hold_down_at(context.now).is_some() {
+        if host_ineligibility.is_some() || vip.active_hold_down(context.now).is_some() {
             group.has_ineligible_vip = true;
         }
         if host_ineligibility.is_some_and(Cause::is_network_fault) {

@@ -19,9 +19,9 @@ use crate::model::{PortId, ServiceId};
 /// port.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(super) struct Marks(BTreeMap<PortId, PortState>);
+pub(super) struct FailedPortMarks(BTreeMap<PortId, PortState>);
 
-impl Marks {
+impl FailedPortMarks {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

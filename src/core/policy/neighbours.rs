@@ -25,7 +25,7 @@ const NEIGHBOURS_DELAY: Duration = Duration::from_secs(1);
 /// Whether this node and the other candidates reach machines on one VIP's network.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Neighbours {
+pub(crate) struct NeighbourReachability {
     /// Whether another candidate reaches machines on the VIP's network, while this node reaches
     /// none.
     debounce: Debounce,
@@ -82,7 +82,7 @@ impl Debounce {
     }
 }
 
-impl Neighbours {
+impl NeighbourReachability {
     /// Checks whether another node reaches a machine on the VIP's network while this node reaches
     /// none. If that machine is new, this returns an order for the guard process to probe it.
     pub(super) fn update(&mut self, vip: &VipSettings, context: &Context<'_>) -> Option<Output> {

@@ -47,12 +47,12 @@ pub enum MoveRefusal {
 /// `active = "all"`: fewest failed checks first, then room for further clients. A node gets no new
 /// clients while one with a higher key does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ShareRank {
+pub(crate) struct ActiveActiveRank {
     failed_checks: Reverse<u8>,
     has_room: bool,
 }
 
-impl ShareRank {
+impl ActiveActiveRank {
     pub(crate) fn new(failed_checks: u8, is_full: bool) -> Self {
         Self {
             failed_checks: Reverse(failed_checks),
@@ -68,7 +68,7 @@ impl ShareRank {
 /// A snapshot of the running nodes' advertisements. It predicts which node would hold a VIP after a
 /// failure or a `move`.
 #[derive(Debug)]
-pub struct NodeOrder<'a> {
+pub struct SuccessionOrder<'a> {
     nodes: BTreeMap<MemberId, Advertisement>,
     addresses: BTreeMap<MemberId, IpAddr>,
     /// For each node that needs a majority: the nodes whose votes could reach it, itself included.
@@ -85,7 +85,7 @@ struct Eligible<'a> {
     rank: Rank,
 }
 
-impl<'a> NodeOrder<'a> {
+impl<'a> SuccessionOrder<'a> {
     /// Builds the snapshot from each running node's advertisement and IP address. In each
     /// advertisement, `vips` and `last_seen` have to be sorted by id.
     pub(crate) fn new(
@@ -135,7 +135,8 @@ impl<'a> NodeOrder<'a> {
             || fitness.has_extra_failed_check
             || next.vip.is_full && !holder.vip.is_full;
         let is_better = |node: Eligible<'_>| {
-            ShareRank::from_advertisement(node.vip) > ShareRank::from_advertisement(next.vip)
+            ActiveActiveRank::from_advertisement(node.vip)
+                > ActiveActiveRank::from_advertisement(next.vip)
         };
         if next.node.config != holder.node.config {
             Err(Shortage::OtherFile)
@@ -212,7 +213,7 @@ impl<'a> NodeOrder<'a> {
                 ..node.rank
             };
             holder.map_or(rank, |holder| {
-                rank.for_comparison_with_holder(holder.rank, fitness.has_extra_failed_check)
+                rank.without_fault_lead_if_check_fails(holder.rank, fitness.has_extra_failed_check)
             })
         };
         let first = self
@@ -255,7 +256,7 @@ impl<'a> NodeOrder<'a> {
 
     /// Whether a backup outside `without` still waits for the path checks of its ports, so that it
     /// may yet turn out to be worse than the holder.
-    pub fn has_unchecked_node(&self, without: &[MemberId]) -> bool {
+    pub fn has_backup_awaiting_path_checks(&self, without: &[MemberId]) -> bool {
         self.remaining_nodes(without)
             .flat_map(|node| &node.vips)
             .any(|vip| {
@@ -320,7 +321,7 @@ pub(crate) fn why_not_holder(
     // The address only breaks ties between backups.
     let [own, theirs] =
         [vip, holder].map(|vip| Rank::from_advertisement(vip, IpAddr::from([0; 4])));
-    let counted = own.for_comparison_with_holder(theirs, vip.fitness.has_extra_failed_check);
+    let counted = own.without_fault_lead_if_check_fails(theirs, vip.fitness.has_extra_failed_check);
     let reason = match counted.compare_without_tie_breakers(theirs) {
         // The node has fewer faults, but they don't count.
         Ordering::Less | Ordering::Equal if counted != own => Reason::CheckFailed,
@@ -386,7 +387,7 @@ mod tests {
         nodes[HOLDER].vips[0].state = VipState::Active;
         change(&mut nodes);
         let nodes = ids.into_iter().zip(nodes).collect();
-        let order = NodeOrder::new(nodes, addresses.into(), std::iter::empty());
+        let order = SuccessionOrder::new(nodes, addresses.into(), std::iter::empty());
         order.check_served_without(VIP, &[ids[HOLDER]])
     }
 

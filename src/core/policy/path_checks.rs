@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::faults::{Port, VipIndicators};
-use super::marks::Marks;
-use super::ports::{self, GRACE, PortState, ThroughVip};
-use super::program_start::ProgramStart;
+use super::faults::{VipIndicators, VipPort};
+use super::marks::FailedPortMarks;
+use super::ports::{self, GRACE, PortState, ResultThroughVip};
+use super::program_start::NotifyProgramStart;
 use crate::election;
-use crate::local::{Context, Sample};
+use crate::local::{Context, IndicatorSample};
 use crate::model::{
     Holder, Indicator, IndicatorId, ListenerState, MemberId, Time, Verdict, VipId, VipSettings,
     wildcard,
@@ -34,7 +34,7 @@ const CLIENT_TIME: Duration = Duration::from_secs(10);
 
 /// Whether the other nodes' path checks reach this node through the VIP while it holds the VIP.
 #[derive(Debug, Clone, Copy, Default)]
-enum Reachability {
+enum HolderReachability {
     /// This node is a backup, or at least one node's path checks through the VIP find no failure.
     #[default]
     NoFailure,
@@ -46,7 +46,7 @@ enum Reachability {
     Silent { fails_since: Time, since: Time },
 }
 
-impl Reachability {
+impl HolderReachability {
     fn fails_since(self) -> Option<Time> {
         match self {
             Self::NoFailure => None,
@@ -67,11 +67,11 @@ impl Reachability {
 /// its last hold. In a group of VIPs, the first VIP has the record for all.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct PathPolicy {
+pub(crate) struct PathCheckPolicy {
     /// The results of this node's path checks through the VIP while another node holds it.
     #[serde(skip)]
     pub(crate) view: Option<HoldResult>,
-    pub(super) marks: Marks,
+    pub(super) marks: FailedPortMarks,
     /// A fault of only this node, such as a silent gateway, that can be why its ports failed the
     /// path checks. When that fault ends, the failed ports in `marks` are forgotten.
     explained_by: Option<IndicatorId>,
@@ -82,15 +82,15 @@ pub(crate) struct PathPolicy {
     /// The previous holder, if this node got the VIP although its ports had failed during its last
     /// hold. The VIP goes back there if they fail again.
     tried_by: Option<MemberId>,
-    program_start: ProgramStart,
+    program_start: NotifyProgramStart,
     #[serde(skip)]
-    reachability: Reachability,
+    reachability: HolderReachability,
     /// The ports at which the holder's program binds the VIP's address instead of the wildcard
     /// address. A backup may be unable to do that, so a missing listener is no fault there.
     pub(crate) bound_to_vip: BTreeSet<SocketAddr>,
 }
 
-impl PathPolicy {
+impl PathCheckPolicy {
     /// Reads the members' path checks, updates the record of this node's failed ports, and returns
     /// this node's results for the VIP's ports and listeners. `term` is the number of this node's
     /// hold of the VIP; `None` on a backup.
@@ -100,17 +100,17 @@ impl PathPolicy {
         indicators: &VipIndicators,
         term: Option<u32>,
         context: &Context<'_>,
-    ) -> Vec<Sample> {
-        self.clear_marks_after_repair(indicators, context);
+    ) -> Vec<IndicatorSample> {
+        self.forget_failed_ports_after_repair(indicators, context);
         let is_holder = term.is_some();
         if is_holder && self.program_start.update(indicators, context) {
             // The failed checks are from before the program listened, so the grace begins again.
-            self.reachability = Reachability::NoFailure;
+            self.reachability = HolderReachability::NoFailure;
         }
         self.update_reachability(vip.id, term, context);
         self.record_ports_bound_to_vip(vip.id, indicators, is_holder, context);
         if is_holder {
-            self.mark_failing_ports(vip, indicators, context);
+            self.record_ports_failing_through_vip(vip, indicators, context);
             self.measure_ports_as_holder(vip, indicators, context)
         } else {
             self.measure_ports_as_backup(vip, indicators, context)
@@ -122,17 +122,25 @@ impl PathPolicy {
         vip: &VipSettings,
         indicators: &VipIndicators,
         context: &Context<'_>,
-    ) -> Vec<Sample> {
+    ) -> Vec<IndicatorSample> {
         let grace = self.grace_period(indicators);
         let mut samples = Vec::new();
         for port in &indicators.ports {
             let state = PortState::on_this_node(port, context);
-            if port.is_local() {
-                samples.push(ports::measure_listener(port, state, true, grace));
+            if port.is_served_by_local_program() {
+                samples.push(ports::sample_whether_program_listens(
+                    port, state, true, grace,
+                ));
             }
             if port.has_path_checks() {
                 let through_vip = self.result_through_vip(port, indicators, context);
-                samples.push(ports::measure_port(port, state, through_vip, vip, context));
+                samples.push(ports::sample_whether_port_is_reachable(
+                    port,
+                    state,
+                    through_vip,
+                    vip,
+                    context,
+                ));
             }
         }
         samples
@@ -143,17 +151,28 @@ impl PathPolicy {
         vip: &VipSettings,
         indicators: &VipIndicators,
         context: &Context<'_>,
-    ) -> Vec<Sample> {
+    ) -> Vec<IndicatorSample> {
         let mut samples = Vec::new();
         for port in &indicators.ports {
             let state = PortState::on_this_node(port, context);
-            if port.is_local() {
+            if port.is_served_by_local_program() {
                 let is_expected = self.expects_listener_on_backup(port, vip, indicators);
-                samples.push(ports::measure_listener(port, state, is_expected, GRACE));
+                samples.push(ports::sample_whether_program_listens(
+                    port,
+                    state,
+                    is_expected,
+                    GRACE,
+                ));
             }
             if port.has_path_checks() {
-                let through_vip = ThroughVip::NotChecked;
-                samples.push(ports::measure_port(port, state, through_vip, vip, context));
+                let through_vip = ResultThroughVip::NotChecked;
+                samples.push(ports::sample_whether_port_is_reachable(
+                    port,
+                    state,
+                    through_vip,
+                    vip,
+                    context,
+                ));
             }
         }
         samples
@@ -164,7 +183,7 @@ impl PathPolicy {
     /// the VIP.
     fn expects_listener_on_backup(
         &self,
-        port: &Port,
+        port: &VipPort,
         vip: &VipSettings,
         indicators: &VipIndicators,
     ) -> bool {
@@ -216,7 +235,7 @@ impl PathPolicy {
             self.has_answered = true;
         }
         let Some(term) = term else {
-            self.reachability = Reachability::NoFailure;
+            self.reachability = HolderReachability::NoFailure;
             return;
         };
         let hold = Holder { member: me, term };
@@ -226,12 +245,12 @@ impl PathPolicy {
         }
         let fails_since = self.reachability.fails_since().unwrap_or(now);
         self.reachability = if verdict != Verdict::Down {
-            Reachability::NoFailure
+            HolderReachability::NoFailure
         } else if self.may_any_port_serve(vip, hold, context) {
-            Reachability::Failing { since: fails_since }
+            HolderReachability::Failing { since: fails_since }
         } else {
             let since = self.reachability.silent_since().unwrap_or(now);
-            Reachability::Silent { fails_since, since }
+            HolderReachability::Silent { fails_since, since }
         };
     }
 
@@ -254,31 +273,36 @@ impl PathPolicy {
     /// What the path checks through the VIP show about a port of this holder.
     fn result_through_vip(
         &self,
-        port: &Port,
+        port: &VipPort,
         indicators: &VipIndicators,
         context: &Context<'_>,
-    ) -> ThroughVip {
+    ) -> ResultThroughVip {
         let Some(since) = self.reachability.fails_since() else {
-            return ThroughVip::Works;
+            return ResultThroughVip::Works;
         };
         if context.now < since + self.grace_period(indicators) {
-            return ThroughVip::Works;
+            return ResultThroughVip::Works;
         }
-        let is_listed = |port: &Port| context.node.paths.fails_without_clients(port.id);
+        let is_listed = |port: &VipPort| {
+            context
+                .node
+                .paths
+                .is_own_port_failing_without_clients(port.id)
+        };
         if is_listed(port) {
-            return ThroughVip::Fails;
+            return ResultThroughVip::Fails;
         }
         // Advertisements list only the first failed checks, perhaps none of this VIP. If no port
         // answers, this one fails, too.
         if self.answers_no_path_check() && !indicators.ports.iter().any(is_listed) {
-            return ThroughVip::Fails;
+            return ResultThroughVip::Fails;
         }
-        ThroughVip::Works
+        ResultThroughVip::Works
     }
 
     /// Replaces this holder's record of failed ports (its marks) by the ports that have failed the
     /// path checks through the VIP for the whole grace period.
-    fn mark_failing_ports(
+    fn record_ports_failing_through_vip(
         &mut self,
         vip: &VipSettings,
         indicators: &VipIndicators,
@@ -287,7 +311,7 @@ impl PathPolicy {
         self.marks.clear();
         for port in &indicators.ports {
             if !port.has_path_checks()
-                || self.result_through_vip(port, indicators, context) != ThroughVip::Fails
+                || self.result_through_vip(port, indicators, context) != ResultThroughVip::Fails
             {
                 continue;
             }
@@ -320,7 +344,11 @@ impl PathPolicy {
     /// Forgets the ports that failed while this node held the VIP (its marks), if something shows a
     /// repair: the fault that explained them has ended, or one of the ports or its listener has
     /// opened.
-    fn clear_marks_after_repair(&mut self, indicators: &VipIndicators, context: &Context<'_>) {
+    fn forget_failed_ports_after_repair(
+        &mut self,
+        indicators: &VipIndicators,
+        context: &Context<'_>,
+    ) {
         if let Some(fault) = self.explained_by
             && !context.node.results.get(fault, context.now).fails()
         {
@@ -329,7 +357,7 @@ impl PathPolicy {
         }
         if self.marks.clear_if_port_opened(indicators, context) {
             // On a holder the failed checks are outdated now, so its grace begins again.
-            self.reachability = Reachability::NoFailure;
+            self.reachability = HolderReachability::NoFailure;
         }
     }
 
@@ -363,13 +391,13 @@ impl PathPolicy {
 
     /// Whether a port fails the path checks while this node holds the VIP, or did so at the end of
     /// its last hold without a sign of repair since.
-    pub(crate) fn is_marked(&self) -> bool {
+    pub(crate) fn has_ports_that_failed_as_holder(&self) -> bool {
         !self.marks.is_empty()
     }
 
     /// The addresses of the ports that failed while this node held the VIP, and at which no program
     /// listens.
-    pub(crate) fn marked_ports_without_listener(
+    pub(crate) fn failed_ports_without_listener(
         &self,
         indicators: &VipIndicators,
     ) -> Vec<SocketAddr> {
@@ -378,8 +406,8 @@ impl PathPolicy {
 
     /// The previous holder, if this node got the VIP although its ports had failed during its last
     /// hold, and they fail the path checks again without having passed. Otherwise `None`.
-    pub(super) fn holder_before_failed_try(&self) -> Option<MemberId> {
-        if self.has_passed || !self.is_marked() {
+    pub(super) fn previous_holder_if_ports_fail_again(&self) -> Option<MemberId> {
+        if self.has_passed || !self.has_ports_that_failed_as_holder() {
             return None;
         }
         self.tried_by
@@ -393,7 +421,7 @@ impl PathPolicy {
         indicators: &VipIndicators,
         context: &Context<'_>,
     ) {
-        self.program_start = ProgramStart::at_start_of_hold(indicators, context);
+        self.program_start = NotifyProgramStart::at_start_of_hold(indicators, context);
         self.tried_by = tried_by;
         self.marks.clear();
         self.explained_by = None;
@@ -427,8 +455,8 @@ impl PathPolicy {
     /// without a failure.
     pub(super) fn grace_ends_at(&self, indicators: &VipIndicators) -> Option<Time> {
         match self.reachability {
-            Reachability::NoFailure => None,
-            Reachability::Failing { since } | Reachability::Silent { since, .. } => {
+            HolderReachability::NoFailure => None,
+            HolderReachability::Failing { since } | HolderReachability::Silent { since, .. } => {
                 Some(since + self.grace_period(indicators))
             }
         }
@@ -445,7 +473,7 @@ impl PathPolicy {
         let Some(since) = self.reachability.silent_since() else {
             return false;
         };
-        if !self.is_marked() || now < since + self.grace_period(indicators) {
+        if !self.has_ports_that_failed_as_holder() || now < since + self.grace_period(indicators) {
             return false;
         }
         // A client from before the failure shows nothing, and neither does one from long ago.

@@ -6,14 +6,14 @@
 //! numbers differ by at most one.
 
 use super::candidate::{Candidate, rendezvous_position};
-use super::standings::Lead;
+use super::standings::LeadOverHolder;
 use crate::election::Election;
 use crate::local::Context;
 use crate::members::Member;
 use crate::model::{MemberId, VipId, VipState};
 
 /// A VIP with `placement = "spread"`: this node's candidacy for it, and its election.
-pub(crate) struct Spread<'a> {
+pub(crate) struct VipToRebalance<'a> {
     pub(crate) candidate: &'a Candidate,
     pub(crate) election: &'a Election,
 }
@@ -21,7 +21,7 @@ pub(crate) struct Spread<'a> {
 /// How many of the VIPs with `placement = "spread"` a member holds, and whether it can give or
 /// receive one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Share {
+struct HeldVipCount {
     member: MemberId,
     held: usize,
     preempts: bool,
@@ -34,8 +34,8 @@ struct Share {
 ///
 /// Only the member that holds the most gives, so that a new member doesn't receive VIPs from all
 /// others at once. Members that keep all their VIPs don't count for that.
-fn choose_receiver(giver: Share, others: &[Share]) -> Option<MemberId> {
-    let order = |share: &Share| (share.held, share.member);
+fn choose_member_to_receive_vip(giver: HeldVipCount, others: &[HeldVipCount]) -> Option<MemberId> {
+    let order = |share: &HeldVipCount| (share.held, share.member);
     let has_most = others
         .iter()
         .all(|other| other.keeps_all || order(other) < order(&giver));
@@ -49,7 +49,7 @@ fn choose_receiver(giver: Share, others: &[Share]) -> Option<MemberId> {
 /// Which of the VIPs with `placement = "spread"` this node should give to which member, so that
 /// nodes of equal priority hold equally many. `None` if no move is due.
 pub(crate) fn next_rebalancing_move(
-    vips: &[Spread<'_>],
+    vips: &[VipToRebalance<'_>],
     context: &Context<'_>,
 ) -> Option<(VipId, MemberId)> {
     let Context {
@@ -72,7 +72,7 @@ pub(crate) fn next_rebalancing_move(
     if held.len() < 2 || is_releasing || released_lately {
         return None;
     }
-    let giver = Share {
+    let giver = HeldVipCount {
         member: me,
         held: held.len(),
         preempts: true,
@@ -84,23 +84,23 @@ pub(crate) fn next_rebalancing_move(
                 .filter(|vip| holds_or_claims(member, vip.candidate.settings.id))
         };
         let keeps_all = theirs().all(|vip| vip.candidate.moved_to == Some(id));
-        Share {
+        HeldVipCount {
             member: id,
             held: theirs().count(),
             preempts: false,
             keeps_all,
         }
     };
-    let all: Vec<Share> = members.alive(now).map(share_of).collect();
+    let all: Vec<HeldVipCount> = members.alive(now).map(share_of).collect();
     held.iter().find_map(|vip| {
         let equal = all
             .iter()
-            .filter(|share| vip.lead_of(share.member) == Lead::Equal);
-        let shares = equal.map(|share| Share {
+            .filter(|share| vip.lead_of(share.member) == LeadOverHolder::Equal);
+        let shares = equal.map(|share| HeldVipCount {
             preempts: can_move_to(vip, share.member, context),
             ..*share
         });
-        let target = choose_receiver(giver, &shares.collect::<Vec<_>>())?;
+        let target = choose_member_to_receive_vip(giver, &shares.collect::<Vec<_>>())?;
         // Of all VIPs that can move to the target, choose the one whose own order of nodes ranks
         // the target highest.
         let movable = held.iter().filter(|vip| can_move_to(vip, target, context));
@@ -126,7 +126,7 @@ fn can_move_to(vip: &Candidate, target: MemberId, context: &Context<'_>) -> bool
         .members
         .member_with_vip_entry(target, vip.settings.id);
     other.is_some_and(|other| {
-        vip.lead_of(target) == Lead::Equal
+        vip.lead_of(target) == LeadOverHolder::Equal
             && other.vip.fitness.not_ready.is_none()
             && vip.may_fail_back_to(&other, context)
             && vip.failback_delay(&other, context.now).is_none()
@@ -150,11 +150,11 @@ mod tests {
             .expect("a member")
     }
 
-    fn shares(holders: &BTreeMap<u64, u64>, members: &BTreeSet<u64>) -> Vec<Share> {
+    fn shares(holders: &BTreeMap<u64, u64>, members: &BTreeSet<u64>) -> Vec<HeldVipCount> {
         let held = |id: &u64| holders.values().filter(|holder| *holder == id).count();
         members
             .iter()
-            .map(|id| Share {
+            .map(|id| HeldVipCount {
                 member: MemberId(*id),
                 held: held(id),
                 preempts: true,
@@ -168,8 +168,9 @@ mod tests {
         for moved in 0.. {
             let all = shares(holders, members);
             let next_move = all.iter().find_map(|me| {
-                let others: Vec<Share> = all.iter().copied().filter(|other| other != me).collect();
-                Some((me.member, choose_receiver(*me, &others)?))
+                let others: Vec<HeldVipCount> =
+                    all.iter().copied().filter(|other| other != me).collect();
+                Some((me.member, choose_member_to_receive_vip(*me, &others)?))
             });
             let Some((from, to)) = next_move else {
                 return moved;
@@ -190,14 +191,14 @@ mod tests {
     #[test]
     fn a_thousand_vips_spread_evenly_over_five_nodes() {
         let members = BTreeSet::from([1, 2, 3, 4, 5]);
-        for Share { member, held, .. } in shares(&spread(1000, &members), &members) {
+        for HeldVipCount { member, held, .. } in shares(&spread(1000, &members), &members) {
             assert!((150..=250).contains(&held), "{member:?} has {held}");
         }
     }
 
     #[test]
     fn only_a_member_that_preempts_receives_a_vip() {
-        let share = |id, held, preempts| Share {
+        let share = |id, held, preempts| HeldVipCount {
             member: MemberId(id),
             held,
             preempts,
@@ -205,24 +206,24 @@ mod tests {
         };
         let me = share(2, 3, true);
         assert_eq!(
-            choose_receiver(me, &[share(1, 0, false), share(3, 1, true)]),
+            choose_member_to_receive_vip(me, &[share(1, 0, false), share(3, 1, true)]),
             Some(MemberId(3))
         );
         assert_eq!(
-            choose_receiver(me, &[share(1, 0, false), share(3, 2, true)]),
+            choose_member_to_receive_vip(me, &[share(1, 0, false), share(3, 2, true)]),
             None
         );
         assert_eq!(
-            choose_receiver(me, &[share(1, 4, false), share(3, 0, true)]),
+            choose_member_to_receive_vip(me, &[share(1, 4, false), share(3, 0, true)]),
             None,
             "another member holds more"
         );
-        let keeps_all = Share {
+        let keeps_all = HeldVipCount {
             keeps_all: true,
             ..share(1, 4, false)
         };
         assert_eq!(
-            choose_receiver(me, &[keeps_all, share(3, 0, true)]),
+            choose_member_to_receive_vip(me, &[keeps_all, share(3, 0, true)]),
             Some(MemberId(3))
         );
     }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::faults::{Port, SETTLING_TIME};
-use crate::local::{Context, Sample};
-use crate::model::{Abilities, Indicator, ListenerState, Listeners, VipSettings};
+use super::faults::{SETTLING_TIME, VipPort};
+use crate::local::{Context, IndicatorSample};
+use crate::model::{Indicator, ListenerState, Listeners, PortReachability, VipSettings};
 
 /// How long a port has to fail its path checks before that counts against the node. Meanwhile the
 /// nodes check each other's ports again, which shows whether all of them have the failure.
@@ -28,21 +28,21 @@ pub(super) struct PortState {
 
 impl PortState {
     /// Whether `port` is blocked by the firewall or lacks a listening program on this node.
-    pub(super) fn on_this_node(port: &Port, context: &Context<'_>) -> Self {
+    pub(super) fn on_this_node(port: &VipPort, context: &Context<'_>) -> Self {
         let paths = &context.node.paths;
         Self::from_checks_and_listeners(port, &paths.abilities, &paths.host.listeners)
     }
 
     fn from_checks_and_listeners(
-        port: &Port,
-        abilities: &Abilities,
+        port: &VipPort,
+        abilities: &PortReachability,
         listeners: &Listeners,
     ) -> Self {
         let listener = listeners.state_at(port.address);
         let is_closed = match listener {
             // A full accept queue excuses the path checks of its address and port.
             Some(ListenerState::Full) => false,
-            Some(ListenerState::Blocked) if !port.is_local() => true,
+            Some(ListenerState::Blocked) if !port.is_served_by_local_program() => true,
             _ => {
                 let mut closed = abilities.closed_ports.iter().flatten();
                 closed.any(|id| *id == port.id || Some(*id) == port.own_id)
@@ -50,14 +50,15 @@ impl PortState {
         };
         Self {
             is_closed,
-            lacks_listener: port.is_local() && listener == Some(ListenerState::Missing),
+            lacks_listener: port.is_served_by_local_program()
+                && listener == Some(ListenerState::Missing),
         }
     }
 }
 
 /// What the path checks through the VIP show about one port of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ThroughVip {
+pub(super) enum ResultThroughVip {
     /// This node is a backup, so the path checks through the VIP don't reach it.
     NotChecked,
     /// The path checks through the VIP pass, clients arrive, or the failure is still within the
@@ -71,12 +72,12 @@ pub(super) enum ThroughVip {
 /// The present result of the test whether a program listens at `port`. `is_expected` is false on a
 /// backup whose program may run only on the holder. A missing listener is then unknown instead of
 /// failed.
-pub(super) fn measure_listener(
-    port: &Port,
+pub(super) fn sample_whether_program_listens(
+    port: &VipPort,
     state: PortState,
     is_expected: bool,
     grace: Duration,
-) -> Sample {
+) -> IndicatorSample {
     let passes = if !state.lacks_listener {
         Some(true)
     } else if is_expected {
@@ -85,24 +86,24 @@ pub(super) fn measure_listener(
         None
     };
     let indicator = Indicator::Listener(port.address);
-    Sample::from_continuous_state(indicator, passes, grace.max(SETTLING_TIME))
+    IndicatorSample::from_continuous_state(indicator, passes, grace.max(SETTLING_TIME))
 }
 
 /// The present result of the test whether this node's firewall lets clients reach `port`. A closed
 /// port counts as failed only if it is open on another node.
-pub(super) fn measure_port(
-    port: &Port,
+pub(super) fn sample_whether_port_is_reachable(
+    port: &VipPort,
     state: PortState,
-    through_vip: ThroughVip,
+    through_vip: ResultThroughVip,
     vip: &VipSettings,
     context: &Context<'_>,
-) -> Sample {
+) -> IndicatorSample {
     let passes = if !state.is_closed {
         Some(true)
     } else if !is_open_elsewhere(port, vip, context) {
         // The port fails at all nodes' own addresses, so it is unknown.
         None
-    } else if through_vip == ThroughVip::Works && !vip.is_all_active {
+    } else if through_vip == ResultThroughVip::Works && !vip.is_all_active {
         // A single holder has a closed port only if the check also fails through the VIP.
         None
     } else {
@@ -110,14 +111,14 @@ pub(super) fn measure_port(
     };
     let settling_time = if vip.is_all_active {
         SETTLING_TIME
-    } else if through_vip == ThroughVip::Fails {
+    } else if through_vip == ResultThroughVip::Fails {
         // The grace has passed already.
         RESTART_TIME
     } else {
         GRACE
     };
     let indicator = Indicator::Port(port.service, port.address);
-    let mut sample = Sample::from_continuous_state(indicator, passes, settling_time);
+    let mut sample = IndicatorSample::from_continuous_state(indicator, passes, settling_time);
     if !state.is_closed && context.node.paths.abilities.awaits_check {
         // A new firewall may have closed the port on all nodes. So an open port is confirmed only
         // after this node has been checked again.
@@ -128,7 +129,7 @@ pub(super) fn measure_port(
 
 /// Whether a port is open at the own address of another eligible node. Otherwise the firewalls may
 /// admit only clients, or only the VIP.
-pub(super) fn is_open_elsewhere(port: &Port, vip: &VipSettings, context: &Context<'_>) -> bool {
+pub(super) fn is_open_elsewhere(port: &VipPort, vip: &VipSettings, context: &Context<'_>) -> bool {
     let mut others = context.members.eligible(vip.id, context.now);
     others.any(|other| {
         let theirs = other.member.advertisement();

@@ -8,7 +8,7 @@
 //! Unlike there, a tracked service counts by the part of its backends that the node reaches.
 
 use crate::model::{ADDRESS_OWNER, Tracked, Weight};
-use crate::services::{CheckResult, Reach, Services};
+use crate::services::{BackendReach, CheckResult, Services};
 
 /// This node's effective priority for a VIP, and whether what it tracks lets it hold the VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,14 +22,14 @@ pub struct Candidacy {
 /// The effect of a tracked service or check on a node's priority or eligibility for a VIP. A
 /// greater value is better for the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Contribution {
+pub enum PriorityContribution {
     /// The node is ineligible (keepalived's FAULT).
     Ineligible,
     /// A number that is added to the node's priority. It can be negative.
     Points(i32),
 }
 
-impl Contribution {
+impl PriorityContribution {
     pub(super) fn points(self) -> i32 {
         match self {
             Self::Ineligible => 0,
@@ -44,11 +44,11 @@ pub(crate) fn current_contribution(
     tracked: Tracked,
     weight: Weight,
     services: &Services,
-) -> Contribution {
+) -> PriorityContribution {
     // A service or check that a reload has added is neutral until its first result. Otherwise the
     // reload would make all nodes ineligible at once.
     if services.awaits_first_result(tracked) {
-        Contribution::Points(0)
+        PriorityContribution::Points(0)
     } else {
         weight.contribution_with_lost_backends(
             services.tracked_result(tracked),
@@ -59,7 +59,7 @@ pub(crate) fn current_contribution(
 
 /// The effective priority of a node whose weights add up to `points`.
 pub(super) fn effective_priority(base: u8, points: i32) -> u8 {
-    Candidacy::new(base, [Contribution::Points(points)]).effective_priority
+    Candidacy::new(base, [PriorityContribution::Points(points)]).effective_priority
 }
 
 /// The base priority that a node gets when an operator moves a VIP to it: the highest of its `own`
@@ -73,13 +73,13 @@ pub(super) fn base_priority_after_move(own: u8, all: impl Iterator<Item = u8>) -
 impl Candidacy {
     /// Applies the contributions to a base priority. The priority of an address owner doesn't
     /// change.
-    pub fn new(base: u8, contributions: impl IntoIterator<Item = Contribution>) -> Self {
+    pub fn new(base: u8, contributions: impl IntoIterator<Item = PriorityContribution>) -> Self {
         let mut total = i32::from(base);
         let mut eligible = true;
         for contribution in contributions {
             match contribution {
-                Contribution::Points(points) => total = total.saturating_add(points),
-                Contribution::Ineligible => eligible = false,
+                PriorityContribution::Points(points) => total = total.saturating_add(points),
+                PriorityContribution::Ineligible => eligible = false,
             }
         }
         let effective_priority = if base == ADDRESS_OWNER {
@@ -100,14 +100,16 @@ impl Weight {
     /// priority or makes the node ineligible.
     pub(super) fn is_failure(self, result: CheckResult) -> bool {
         match result.number {
-            Some(number) => self.contribution_for_file_number(number) < Contribution::Points(0),
+            Some(number) => {
+                self.contribution_for_file_number(number) < PriorityContribution::Points(0)
+            }
             None => result.verdict.is_up() != Some(!self.reverse),
         }
     }
 
     /// The effect on a node's priority or eligibility of a service or check that is tracked with
     /// this weight and has this result. Backends that only this node has lost are ignored.
-    pub fn contribution_for_result(self, result: CheckResult) -> Contribution {
+    pub fn contribution_for_result(self, result: CheckResult) -> PriorityContribution {
         result.number.map_or_else(
             || self.contribution(result.verdict.is_up()),
             |number| self.contribution_for_file_number(number),
@@ -120,14 +122,14 @@ impl Weight {
     pub fn contribution_with_lost_backends(
         self,
         result: CheckResult,
-        reach: Reach,
-    ) -> Contribution {
+        reach: BackendReach,
+    ) -> PriorityContribution {
         let whole = self.contribution_for_result(result);
         if reach.lost == 0 || !self.is_reduced_by_lost_backends(result) {
             return whole;
         }
         let cost = u32::from(self.weight.unsigned_abs()) * reach.lost / reach.total;
-        Contribution::Points(whole.points().saturating_sub_unsigned(cost))
+        PriorityContribution::Points(whole.points().saturating_sub_unsigned(cost))
     }
 
     /// Whether backends that are down on only this node reduce the points of a service that is
@@ -140,24 +142,26 @@ impl Weight {
     /// The effect on the priority of a tracked file that contains `number`: the number times the
     /// weight, as with keepalived's `track_file`. A product of -254 or less makes the node
     /// ineligible.
-    pub fn contribution_for_file_number(self, number: i16) -> Contribution {
+    pub fn contribution_for_file_number(self, number: i16) -> PriorityContribution {
         if self.weight == 0 {
             return self.contribution(Some(number == 0));
         }
         match i32::from(number) * self.signed_points() {
-            ..=-254 => Contribution::Ineligible,
-            points => Contribution::Points(points.min(253)),
+            ..=-254 => PriorityContribution::Ineligible,
+            points => PriorityContribution::Points(points.min(253)),
         }
     }
 
     /// The effect of this weight on a node's priority or eligibility, depending on whether the
     /// tracked service or check is `healthy`. `healthy` is `None` while there is no result yet.
-    pub fn contribution(self, healthy: Option<bool>) -> Contribution {
+    pub fn contribution(self, healthy: Option<bool>) -> PriorityContribution {
         // A positive weight counts while healthy, a negative one while not.
         match (self.weight, healthy) {
-            (0, _) if healthy != Some(!self.reverse) => Contribution::Ineligible,
-            (1.., Some(true)) | (..0, Some(false)) => Contribution::Points(self.signed_points()),
-            _ => Contribution::Points(0),
+            (0, _) if healthy != Some(!self.reverse) => PriorityContribution::Ineligible,
+            (1.., Some(true)) | (..0, Some(false)) => {
+                PriorityContribution::Points(self.signed_points())
+            }
+            _ => PriorityContribution::Points(0),
         }
     }
 
@@ -173,13 +177,13 @@ impl Weight {
 mod tests {
     use super::*;
 
-    fn points(weight: i16, reverse: bool, healthy: Option<bool>) -> Contribution {
+    fn points(weight: i16, reverse: bool, healthy: Option<bool>) -> PriorityContribution {
         Weight { weight, reverse }.contribution(healthy)
     }
 
     #[test]
     fn contributions_are_the_same_as_in_keepalived() {
-        use Contribution::{Ineligible, Points};
+        use PriorityContribution::{Ineligible, Points};
         for (weight, reverse, when_healthy, when_failed, pending) in [
             (5, false, Points(5), Points(0), Points(0)),
             (-5, false, Points(0), Points(-5), Points(0)),
@@ -208,7 +212,7 @@ mod tests {
 
     #[test]
     fn a_service_counts_by_the_part_of_its_backends_that_the_node_reaches() {
-        use Contribution::Points;
+        use PriorityContribution::Points;
         for (weight, reverse, is_healthy, lost, total, expected) in [
             (20, false, true, 0, 0, Points(20)),
             (20, false, true, 3, 4, Points(5)),
@@ -224,8 +228,10 @@ mod tests {
             (20, true, false, 3, 4, Points(0)),
         ] {
             let weight = Weight { weight, reverse };
-            let found = weight
-                .contribution_with_lost_backends(Some(is_healthy).into(), Reach { total, lost });
+            let found = weight.contribution_with_lost_backends(
+                Some(is_healthy).into(),
+                BackendReach { total, lost },
+            );
             assert_eq!(found, expected, "{weight:?} {is_healthy} {lost} {total}");
         }
     }
@@ -233,7 +239,8 @@ mod tests {
     #[test]
     fn intermediate_sums_are_not_clamped() {
         let effective = |base, list: &[i32]| {
-            Candidacy::new(base, list.iter().map(|p| Contribution::Points(*p))).effective_priority
+            Candidacy::new(base, list.iter().map(|p| PriorityContribution::Points(*p)))
+                .effective_priority
         };
         assert_eq!(effective(100, &[-80, -80]), 1);
         assert_eq!(effective(100, &[-80]), 20);
@@ -244,7 +251,13 @@ mod tests {
 
     #[test]
     fn only_weight_0_affects_an_address_owner() {
-        let owner = Candidacy::new(255, [Contribution::Points(-50), Contribution::Ineligible]);
+        let owner = Candidacy::new(
+            255,
+            [
+                PriorityContribution::Points(-50),
+                PriorityContribution::Ineligible,
+            ],
+        );
         assert_eq!(
             owner,
             Candidacy {

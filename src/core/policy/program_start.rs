@@ -21,7 +21,7 @@ const OUTDATED_CHECKS_TIME: Duration = Duration::from_secs(2);
 /// listen yet.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct ProgramStart {
+pub(super) struct NotifyProgramStart {
     /// The addresses of `local_ports` at which no program has listened since this node got the VIP.
     awaited: BTreeSet<SocketAddr>,
     /// The VIPs whose latest `notify` command has failed.
@@ -33,7 +33,7 @@ pub(super) struct ProgramStart {
     checks_outdated_until: Time,
 }
 
-impl ProgramStart {
+impl NotifyProgramStart {
     /// The state when this node has just got the VIP: it waits for a program at each of the
     /// `local_ports` that has no listener. Without `notify` it waits for none.
     pub(super) fn at_start_of_hold(indicators: &VipIndicators, context: &Context<'_>) -> Self {
@@ -56,7 +56,11 @@ impl ProgramStart {
                 && PortState::on_this_node(port, context).lacks_listener
             {
                 self.awaited.insert(port.address);
-            } else if context.node.paths.fails_without_clients(port.id) {
+            } else if context
+                .node
+                .paths
+                .is_own_port_failing_without_clients(port.id)
+            {
                 self.has_other_failure = true;
             }
         }

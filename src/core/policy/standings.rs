@@ -8,20 +8,20 @@ use serde::{Deserialize, Serialize};
 use super::candidate::Candidate;
 use crate::election::Rank;
 use crate::local::Context;
-use crate::members::Advertising;
+use crate::members::MemberWithVipEntry;
 use crate::model::{ADDRESS_OWNER, Cause, MemberId, Placement, Reason, Time};
 
 /// How another candidate compares with the VIP's holder, and since when the result has been the
 /// same. The delay of a failback counts from that time.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Standing {
-    pub(super) lead: Lead,
+    pub(super) lead: LeadOverHolder,
     pub(super) since: Time,
 }
 
 /// How another candidate for a VIP compares with the holder: worse, equal or better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Lead {
+pub(super) enum LeadOverHolder {
     Behind,
     /// The candidate is as good as the holder. The holder wins such a tie.
     Equal,
@@ -67,7 +67,11 @@ impl Candidate {
     /// Finds whether `other` is better than this holder, equal or worse. The faults that both have
     /// don't count. A failure of the holder counts only when both nodes have confirmed their
     /// different results.
-    fn compare_rank_with(&self, other: &Advertising<'_>, context: &Context<'_>) -> Lead {
+    fn compare_rank_with(
+        &self,
+        other: &MemberWithVipEntry<'_>,
+        context: &Context<'_>,
+    ) -> LeadOverHolder {
         let comparison = self.compare_with(other.member, context);
         let own = Rank {
             faults: Reverse(u8::try_from(comparison.proven_faults.len()).unwrap_or(u8::MAX)),
@@ -91,7 +95,7 @@ impl Candidate {
             // An older file doesn't keep a node from replacing a holder that fails.
             theirs.has_older_file = Reverse(false);
         }
-        theirs = theirs.for_comparison_with_holder(own, comparison.theirs.has_failed_check);
+        theirs = theirs.without_fault_lead_if_check_fails(own, comparison.theirs.has_failed_check);
         if self.indicators.follows_primary
             && !comparison.proven_checks.is_empty()
             && own.has_fewer_faults_than(theirs)
@@ -101,24 +105,24 @@ impl Candidate {
             theirs.faults = own.faults;
         }
         match theirs.compare_without_tie_breakers(own) {
-            Ordering::Less => Lead::Behind,
-            Ordering::Equal => Lead::Equal,
+            Ordering::Less => LeadOverHolder::Behind,
+            Ordering::Equal => LeadOverHolder::Equal,
             Ordering::Greater => match failure {
-                None => Lead::Ahead,
+                None => LeadOverHolder::Ahead,
                 Some(failure) if theirs.has_fewer_faults_than(own) => {
-                    Lead::Escape(Some(failure.failover_cause()))
+                    LeadOverHolder::Escape(Some(failure.failover_cause()))
                 }
-                Some(_) => Lead::Escape(None),
+                Some(_) => LeadOverHolder::Escape(None),
             },
         }
     }
 
     /// Whether the member `id` is better than this holder, equal or worse, as of the last update. A
     /// member that isn't eligible counts as worse.
-    pub(super) fn lead_of(&self, id: MemberId) -> Lead {
+    pub(super) fn lead_of(&self, id: MemberId) -> LeadOverHolder {
         match self.standings.get(&id) {
             Some(standing) => standing.lead,
-            None => Lead::Behind,
+            None => LeadOverHolder::Behind,
         }
     }
 
@@ -130,7 +134,11 @@ impl Candidate {
 
     /// Whether this holder would hand the VIP to the better candidate `other` once its delay is
     /// over. `preempt = false` on that node prevents it, and so does an older configuration file.
-    pub(super) fn may_fail_back_to(&self, other: &Advertising<'_>, context: &Context<'_>) -> bool {
+    pub(super) fn may_fail_back_to(
+        &self,
+        other: &MemberWithVipEntry<'_>,
+        context: &Context<'_>,
+    ) -> bool {
         if !other.vip.fitness.preempts {
             // `preempt = false` stops each move for which only the priority speaks.
             return false;
@@ -153,7 +161,7 @@ impl Candidate {
     /// after repeated losses of the VIP if that is longer.
     pub(super) fn failback_delay(
         &self,
-        other: &Advertising<'_>,
+        other: &MemberWithVipEntry<'_>,
         now: Time,
     ) -> Option<DelayedReturn> {
         if self.is_move_ordered_to(other.id, now) || other.vip.effective_priority == ADDRESS_OWNER {
@@ -186,9 +194,11 @@ impl Candidate {
         let context = *context;
         self.standings.iter().filter_map(move |(id, standing)| {
             let may_get_return = match standing.lead {
-                Lead::Ahead => true,
-                Lead::Equal => self.settings.preempt_policy.placement == Placement::Spread,
-                Lead::Behind | Lead::Escape(_) => false,
+                LeadOverHolder::Ahead => true,
+                LeadOverHolder::Equal => {
+                    self.settings.preempt_policy.placement == Placement::Spread
+                }
+                LeadOverHolder::Behind | LeadOverHolder::Escape(_) => false,
             };
             let other = context
                 .members

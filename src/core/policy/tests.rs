@@ -8,7 +8,7 @@ use super::{Candidate, Decision, VipIndicators, decide_hand_over};
 use crate::event::Effects;
 use crate::local::NodeState;
 use crate::model::*;
-use crate::path_checks::{Clients, OwnRole};
+use crate::path_checks::{ClientActivity, OwnRole};
 use crate::services::CheckRun;
 
 const ME: MemberId = MemberId(1);
@@ -348,12 +348,13 @@ impl Pair {
     }
 
     fn order_move(&mut self, to: MemberId) {
-        let stamp = Stamp {
+        let stamp = OverrideStamp {
             milliseconds: 1,
             writer: ME,
         };
         let context = self.node.context(self.now);
-        self.own.record_move(Some(to), Some(stamp), &context);
+        self.own
+            .record_operator_move(Some(to), Some(stamp), &context);
         self.backup().fitness.is_destination = to == PEER;
     }
 
@@ -430,7 +431,7 @@ fn a_lost_backend_costs_its_part_of_the_weight() {
     }
     fn drain_first(pair: &mut Pair) {
         let target = OverrideTarget::Everywhere { backend: "first".into() };
-        let stamp = Stamp { milliseconds: 1, writer: ME };
+        let stamp = OverrideStamp { milliseconds: 1, writer: ME };
         let entry = Override { value: OverrideValue::State(AdminState::Drain), stamp, expires_unix_ms: None, expires_at: None };
         pair.node.overrides.insert_if_newer(target, entry).unwrap();
         pair.node.services.apply_overrides(&pair.node.overrides, pair.now, &mut Effects::default());
@@ -577,14 +578,14 @@ fn a_holder_is_marked_after_its_grace_until_something_shows_a_repair() {
         pair.begin_hold_with_notify();
     }
     // Whether the node is marked, and whether `notify` would be repeated.
-    let read = |pair: &Pair| (pair.own.path.is_marked(), pair.own.path.needs_repeated_notify(pair.now));
+    let read = |pair: &Pair| (pair.own.path.has_ports_that_failed_as_holder(), pair.own.path.needs_repeated_notify(pair.now));
     assert_rows(read, &[
         ("during the grace", |pair| fail(pair, 200), (false, true)),
         ("after 0.5 s", |pair| fail(pair, 500), (true, true)),
         ("clients arrive at the port", |pair| {
             fail(pair, 100);
             let served = [pair.own.indicators.ports[0].id].into();
-            pair.node.paths.record_clients(&Clients { served, ..Clients::default() }, pair.now);
+            pair.node.paths.record_clients(&ClientActivity { served, ..ClientActivity::default() }, pair.now);
             pair.backup().path_may_serve = true;
             pair.wait(1000);
         }, (false, true)),
@@ -640,7 +641,7 @@ fn an_indicator_counts_against_the_holder_only_with_a_proof() {
     // The proven failure, and whether a proof is awaited.
     let read = |pair: &Pair| {
         let comparison = pair.own.compare_with(pair.node.members.get(PEER).unwrap(), &pair.node.context(pair.now));
-        (comparison.first_proven_failure(), comparison.awaits_proof())
+        (comparison.first_proven_failure(), comparison.has_unconfirmed_own_failure())
     };
     assert_rows(read, &[
         ("both results are confirmed", Pair::fail_check, (Some(TRACKED), false)),

@@ -7,9 +7,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::endpoint::{CheckRun, Endpoint};
-use crate::members::Views;
+use crate::members::MemberVerdicts;
 use crate::model::{
-    AdminState, Advice, BackendAddress, BackendId, BackendSettings, CheckFailure, MemberId,
+    AdminState, AgentAdvice, BackendAddress, BackendId, BackendSettings, CheckFailure, MemberId,
     ResolvedAddress, Time, Verdict, VerdictChange,
 };
 
@@ -28,9 +28,9 @@ pub struct Backend {
     pub(super) lookup_failure: Option<String>,
     /// Each member's verdict (up, down or unknown) on this backend, including this node's.
     #[serde(skip)]
-    pub(super) views: Views,
+    pub(super) views: MemberVerdicts,
     /// The backend's health checks keep failing on this node while they pass on another. See
-    /// [`Self::is_lost`].
+    /// [`Self::is_down_here_but_up_on_peer`].
     pub(super) is_lost: bool,
     /// The state that operators have set for the backend: ready, drain or maint.
     admin: AdminState,
@@ -67,10 +67,10 @@ impl Backend {
         let has_moved = self.settings.address != settings.address;
         self.settings = settings.clone();
         if has_moved {
-            let sweep_complete = self.is_sweep_complete();
+            let sweep_complete = self.is_checked_in_current_sweep();
             let mut endpoint = Endpoint::new(settings);
             if self.verdict() == Verdict::Down {
-                endpoint.require_rise([]);
+                endpoint.mark_down_until_rise_checks_pass([]);
             }
             self.endpoints = vec![endpoint];
             self.next_endpoints.clear();
@@ -80,12 +80,12 @@ impl Backend {
         for endpoint in self.all_endpoints() {
             endpoint.set_thresholds(settings.rise, settings.fall);
             if !settings.has_agent {
-                endpoint.advice = Advice::default();
+                endpoint.advice = AgentAdvice::default();
             }
         }
         // Members send their verdicts as a list in the order of their configuration. That order may
         // differ until they have reloaded, too, so drop their verdicts.
-        self.views = Views::default();
+        self.views = MemberVerdicts::default();
         self.views.set_verdict(me, self.verdict());
     }
 
@@ -109,7 +109,7 @@ impl Backend {
             return None;
         }
         let mut new = Endpoint::new(&self.settings);
-        new.checked_in_sweep = self.is_sweep_complete();
+        new.checked_in_sweep = self.is_checked_in_current_sweep();
         if self
             .endpoints
             .iter()
@@ -124,7 +124,7 @@ impl Backend {
         };
         let (kept, replaced): (Vec<_>, Vec<_>) = self.endpoints.iter().partition(stays);
         if self.verdict() == Verdict::Down || kept.iter().any(|old| old.verdict() == Verdict::Up) {
-            new.require_rise(replaced);
+            new.mark_down_until_rise_checks_pass(replaced);
         }
         let known = || self.endpoints.iter().chain(&self.next_endpoints);
         let endpoints = addresses.iter().map(|resolved| {
@@ -187,7 +187,7 @@ impl Backend {
     pub fn record_agent_report(
         &mut self,
         address: SocketAddr,
-        advice: Advice,
+        advice: AgentAdvice,
         me: MemberId,
     ) -> Option<VerdictChange> {
         self.apply_change(me, |backend| {
@@ -219,12 +219,12 @@ impl Backend {
             let endpoints = backend.endpoints.iter();
             endpoints
                 .map(|one| {
-                    let is_used = one.is_reached() && is_ready;
+                    let is_used = one.is_up_and_not_ejected() && is_ready;
                     (
                         one.address(),
                         one.verdict(),
                         is_used,
-                        one.is_avoided(),
+                        one.has_failed_or_overdue_connect(),
                         one.priority,
                         one.share,
                         one.advice,
@@ -279,7 +279,7 @@ impl Backend {
         }
         let mut has_changed = false;
         for endpoint in self.endpoints_at(Some(address)) {
-            has_changed |= !endpoint.is_avoided();
+            has_changed |= !endpoint.has_failed_or_overdue_connect();
             endpoint.is_overdue = true;
         }
         has_changed
@@ -299,14 +299,17 @@ impl Backend {
     /// Whether this node reaches the backend, and has had no failed or late check of the addresses that
     /// it reaches for five minutes, or since its start.
     pub(crate) fn has_steady_checks(&self, now: Time) -> bool {
-        let mut reached = self.endpoints.iter().filter(|one| one.is_reached());
-        self.is_reached() && reached.all(|endpoint| endpoint.steadiness.is_steady(now))
+        let mut reached = self
+            .endpoints
+            .iter()
+            .filter(|one| one.is_up_and_not_ejected());
+        self.is_up_and_not_ejected() && reached.all(|endpoint| endpoint.steadiness.is_steady(now))
     }
 
     /// Whether this node has *lost* the backend: its health checks have failed here for 15 s, while
     /// they passed reliably on another node. That ends when the backend is up here again, or down
     /// for the others.
-    pub fn is_lost(&self) -> bool {
+    pub fn is_down_here_but_up_on_peer(&self) -> bool {
         self.is_lost
     }
 
@@ -317,7 +320,8 @@ impl Backend {
 
     /// Whether all checks of all addresses have failed for this long, and at least `fall` times.
     pub(super) fn has_failed_for(&self, time: Duration) -> bool {
-        self.is_verdict_confirmed() && self.endpoints.iter().all(|one| one.has_failed_for(time))
+        self.has_full_rise_or_fall_streak()
+            && self.endpoints.iter().all(|one| one.has_failed_for(time))
     }
 
     /// Whether one of the backend's addresses had passed a health check by `time`, and has failed
@@ -369,7 +373,7 @@ impl Backend {
 
     /// When the slow start next increases the share of one of the backend's addresses. `None`
     /// without a slow start.
-    pub fn slow_start_deadline(&self) -> Option<Time> {
+    pub fn next_slow_start_step_at(&self) -> Option<Time> {
         self.endpoints
             .iter()
             .filter_map(Endpoint::next_slow_start_step_at)
@@ -385,7 +389,7 @@ impl Backend {
 
     /// Whether every address of the backend has been checked since the current sweep (one health
     /// check of every backend) began. Always true in maintenance, which has no checks.
-    pub(super) fn is_sweep_complete(&self) -> bool {
+    pub(super) fn is_checked_in_current_sweep(&self) -> bool {
         self.admin == AdminState::Maint
             || self
                 .endpoints
@@ -403,13 +407,13 @@ impl Backend {
 
     /// Whether each of the backend's addresses has failed its last health check, and clients fail
     /// there too or would do so. This is stricter than [`Self::last_checks_failed`].
-    pub fn fails_checks_and_clients(&self) -> bool {
+    pub fn fails_last_check_and_client_connects(&self) -> bool {
         if self.settings.has_no_check {
             // Such a backend is tested only after a client has failed.
             return self.last_checks_failed();
         }
         self.endpoints.iter().all(|endpoint| {
-            endpoint.fails_checks_and_clients(&self.settings) || endpoint.advice.is_down
+            endpoint.fails_last_check_and_client_connects(&self.settings) || endpoint.advice.is_down
         })
     }
 
@@ -471,25 +475,25 @@ impl Backend {
 
     /// Whether this node's verdict on the backend differs from that of `member`, and rests on fewer
     /// than `rise` or `fall` equal results.
-    pub(crate) fn has_unconfirmed_verdict(&self, member: MemberId) -> bool {
-        !self.is_verdict_confirmed() && self.views.get(member) != self.verdict()
+    pub(crate) fn has_tentative_verdict_differing_from(&self, member: MemberId) -> bool {
+        !self.has_full_rise_or_fall_streak() && self.views.get(member) != self.verdict()
     }
 
-    pub(super) fn is_verdict_confirmed(&self) -> bool {
+    pub(super) fn has_full_rise_or_fall_streak(&self) -> bool {
         self.endpoints
             .iter()
-            .all(|endpoint| endpoint.is_verdict_confirmed(&self.settings))
+            .all(|endpoint| endpoint.has_full_rise_or_fall_streak(&self.settings))
     }
 
     /// Whether this node reaches the backend: one of its addresses is up, and isn't ejected by a
     /// client's failed connection.
-    pub fn is_reached(&self) -> bool {
-        self.endpoints.iter().any(Endpoint::is_reached)
+    pub fn is_up_and_not_ejected(&self) -> bool {
+        self.endpoints.iter().any(Endpoint::is_up_and_not_ejected)
     }
 
     /// Whether each of the backend's addresses is down, or ejected by a client's failed connection.
-    pub(super) fn has_failed(&self) -> bool {
-        self.endpoints.iter().all(Endpoint::has_failed)
+    pub(super) fn is_down_or_ejected(&self) -> bool {
+        self.endpoints.iter().all(Endpoint::is_down_or_ejected)
     }
 
     /// Whether the backend is healthy and not drained. It still gets no clients with a weight of 0,
@@ -505,7 +509,7 @@ impl Backend {
 
     /// Whether the backend waits for its first health check, and gets new connections as soon as
     /// that succeeds.
-    pub fn is_unchecked(&self) -> bool {
+    pub fn awaits_first_health_check(&self) -> bool {
         self.verdict() == Verdict::Unknown && self.admin == AdminState::Ready
     }
 
@@ -516,7 +520,7 @@ impl Backend {
         let endpoints = || {
             self.endpoints
                 .iter()
-                .filter(|endpoint| self.is_preferred(endpoint))
+                .filter(|endpoint| self.is_endpoint_in_best_priority_group(endpoint))
         };
         let sum: f64 = endpoints().map(|endpoint| f64::from(endpoint.share)).sum();
         let part = |endpoint: &Endpoint| f64::from(endpoint.share) / sum * endpoint.share_factor();
@@ -528,7 +532,7 @@ impl Backend {
     /// The backend's addresses that get new connections only if no other backend of the service can
     /// take them. First come those with a worse SRV priority, then those that are up but have had a
     /// client's failed or overdue connect.
-    pub(super) fn fallback_addresses(&self) -> Vec<SocketAddr> {
+    pub(super) fn last_resort_addresses(&self) -> Vec<SocketAddr> {
         let is_ready = self.admin == AdminState::Ready;
         let is_up = |endpoint: &&Endpoint| {
             is_ready && endpoint.verdict() == Verdict::Up && endpoint.is_allowed_by_agent()
@@ -537,16 +541,17 @@ impl Backend {
             .endpoints
             .iter()
             .filter(is_up)
-            .filter(|endpoint| !self.is_preferred(endpoint))
+            .filter(|endpoint| !self.is_endpoint_in_best_priority_group(endpoint))
             .collect();
-        endpoints.sort_by_key(|endpoint| (endpoint.is_avoided(), endpoint.priority));
+        endpoints
+            .sort_by_key(|endpoint| (endpoint.has_failed_or_overdue_connect(), endpoint.priority));
         endpoints
             .into_iter()
             .filter_map(Endpoint::address)
             .collect()
     }
 
-    fn is_preferred(&self, endpoint: &Endpoint) -> bool {
+    fn is_endpoint_in_best_priority_group(&self, endpoint: &Endpoint) -> bool {
         let is_prompt = |endpoint: &Endpoint| endpoint.is_usable() && !endpoint.is_overdue;
         let used = self.endpoints.iter().filter(|endpoint| is_prompt(endpoint));
         let best = used.map(|endpoint| endpoint.priority).min();
@@ -631,7 +636,7 @@ impl Backend {
     }
 
     /// Each member's verdict (up, down or unknown) on this backend, including this node's.
-    pub fn member_verdicts(&self) -> &Views {
+    pub fn member_verdicts(&self) -> &MemberVerdicts {
         &self.views
     }
 }
@@ -737,15 +742,18 @@ mod tests {
         );
         assert!(backend.eject(address(1)) && !backend.eject(address(1)));
         assert_eq!(
-            (backend.weighted_addresses(), backend.fallback_addresses()),
+            (
+                backend.weighted_addresses(),
+                backend.last_resort_addresses()
+            ),
             (vec![(address(2), 1.0)], vec![address(1)])
         );
-        assert!(backend.is_usable() && !backend.has_failed());
+        assert!(backend.is_usable() && !backend.is_down_or_ejected());
         assert_eq!(backend.check_host(2, false), Some(change));
-        assert!(!backend.is_usable() && backend.has_failed());
+        assert!(!backend.is_usable() && backend.is_down_or_ejected());
         backend.eject(address(3));
         assert_eq!(
-            backend.fallback_addresses(),
+            backend.last_resort_addresses(),
             [address(1)],
             "an address that is down is no last resort"
         );
@@ -758,7 +766,7 @@ mod tests {
             backend
                 .record_agent_report(
                     address(1),
-                    Advice {
+                    AgentAdvice {
                         is_down,
                         percent,
                         max_connections: None,
@@ -774,8 +782,12 @@ mod tests {
         );
         assert_eq!(backend.weighted_addresses(), [(address(1), 0.5)]);
         advise(&mut backend, false, 0);
-        assert!(backend.is_drained_by_agent() && !backend.is_usable() && !backend.has_failed());
-        assert!(backend.weighted_addresses().is_empty() && backend.fallback_addresses().is_empty());
+        assert!(
+            backend.is_drained_by_agent() && !backend.is_usable() && !backend.is_down_or_ejected()
+        );
+        assert!(
+            backend.weighted_addresses().is_empty() && backend.last_resort_addresses().is_empty()
+        );
         assert_eq!(
             advise(&mut backend, true, 100),
             Some((Verdict::Up, Verdict::Down))
@@ -785,7 +797,7 @@ mod tests {
             None,
             "the health check alone does not decide"
         );
-        assert!(backend.has_failed() && backend.last_checks_failed());
+        assert!(backend.is_down_or_ejected() && backend.last_checks_failed());
         backend.reload(
             &BackendSettings {
                 has_agent: false,
@@ -802,7 +814,7 @@ mod tests {
         assert_eq!(backend.look_up(&[(2, 0, 1), (3, 0, 1)]), None);
         assert_eq!(backend.weighted_addresses(), [(address(1), 1.0)]);
         assert!(
-            backend.is_sweep_complete(),
+            backend.is_checked_in_current_sweep(),
             "a complete sweep stays complete"
         );
         assert_eq!(backend.check_host(3, false), None);
@@ -848,10 +860,10 @@ mod tests {
     #[test]
     fn a_name_without_an_address_is_down_until_an_address_is_up() {
         let mut backend = Backend::new(&settings(Duration::ZERO));
-        assert!(!backend.is_sweep_complete());
+        assert!(!backend.is_checked_in_current_sweep());
         let change = backend.record_check(&CheckRun::regular(None, false, Time::ZERO), ME);
         assert_eq!(change.map(|change| change.to), Some(Verdict::Down));
-        assert!(backend.is_sweep_complete() && backend.weighted_addresses().is_empty());
+        assert!(backend.is_checked_in_current_sweep() && backend.weighted_addresses().is_empty());
         assert_eq!(
             backend.look_up(&[(1, 0, 1)]).map(|change| change.to),
             Some(Verdict::Down)
@@ -942,7 +954,7 @@ mod tests {
                 backend.check_host(1, result == '+');
             }
             assert_eq!(
-                backend.has_unconfirmed_verdict(OTHER),
+                backend.has_tentative_verdict_differing_from(OTHER),
                 expected,
                 "{theirs:?} {results}"
             );
@@ -953,10 +965,10 @@ mod tests {
     fn addresses_with_a_lower_priority_are_used_when_none_with_a_better_one_is_reached() {
         let mut backend = backend(&[(1, 10, 1), (2, 20, 1), (3, 30, 1)]);
         assert_eq!(backend.weighted_addresses(), [(address(1), 1.0)]);
-        assert_eq!(backend.fallback_addresses(), [address(2), address(3)]);
+        assert_eq!(backend.last_resort_addresses(), [address(2), address(3)]);
         backend.eject(address(1));
         assert_eq!(backend.weighted_addresses(), [(address(2), 1.0)]);
-        assert_eq!(backend.fallback_addresses(), [address(3), address(1)]);
+        assert_eq!(backend.last_resort_addresses(), [address(3), address(1)]);
     }
 
     #[test]
@@ -975,7 +987,7 @@ mod tests {
         check(false, at(10));
         check(true, at(20));
         let mut shares = Vec::new();
-        while let Some(now) = backend.slow_start_deadline() {
+        while let Some(now) = backend.next_slow_start_step_at() {
             shares.push((now, backend.weighted_addresses()[0].1));
             assert!(backend.continue_slow_start(now) && !backend.continue_slow_start(now));
         }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Health;
-use super::steadiness::Steadiness;
+use super::steadiness::CheckSteadiness;
 use crate::model::{
-    Advice, BackendAddress, BackendSettings, CheckFailure, ResolvedAddress, Time, Verdict,
+    AgentAdvice, BackendAddress, BackendSettings, CheckFailure, ResolvedAddress, Time, Verdict,
 };
 
 /// A health check that has ended.
@@ -53,7 +53,7 @@ pub struct Endpoint {
     pub(super) priority: u16,
     pub(super) share: u16,
     health: Health,
-    pub(super) advice: Advice,
+    pub(super) advice: AgentAdvice,
     /// A client's connection has failed since the last successful health check or connection. Other
     /// endpoints are preferred, and this one doesn't count as reached.
     ejected: bool,
@@ -66,7 +66,7 @@ pub struct Endpoint {
     /// When the first and the last client's connect have failed, since one has succeeded or the endpoint
     /// has come up. The status reports them, and no decision depends on them.
     failed_connects: Option<(Time, Time)>,
-    pub(super) steadiness: Steadiness,
+    pub(super) steadiness: CheckSteadiness,
     /// The health checks have counted this address as up at some time before their latest result.
     was_up: bool,
     /// The last health check failed.
@@ -114,12 +114,12 @@ impl Default for Endpoint {
             priority: 0,
             share: 1,
             health: Health::default(),
-            advice: Advice::default(),
+            advice: AgentAdvice::default(),
             ejected: false,
             is_overdue: false,
             connected_at: Time::ZERO,
             failed_connects: None,
-            steadiness: Steadiness::default(),
+            steadiness: CheckSteadiness::default(),
             was_up: false,
             last_check_failed: false,
             failure: None,
@@ -235,9 +235,9 @@ impl Endpoint {
     pub(super) fn is_unchanged_by(&self, run: &CheckRun<'_>, settings: &BackendSettings) -> bool {
         self.steadiness.has_passed_in_usual_time(run)
             && !self.last_check_failed
-            && self.is_verdict_confirmed(settings)
+            && self.has_full_rise_or_fall_streak(settings)
             && self.checked_in_sweep
-            && !self.is_avoided()
+            && !self.has_failed_or_overdue_connect()
             && self.health.is_up_without_failure()
     }
 
@@ -300,11 +300,11 @@ impl Endpoint {
     /// Whether a successful connect of a client would change the endpoint, so that the proxy has to
     /// report it.
     pub(super) fn needs_report_of_next_connect(&self) -> bool {
-        self.is_avoided() || self.failed_connects.is_some()
+        self.has_failed_or_overdue_connect() || self.failed_connects.is_some()
     }
 
     /// Whether other endpoints are preferred, because a client's connect has failed or been overdue.
-    pub(super) fn is_avoided(&self) -> bool {
+    pub(super) fn has_failed_or_overdue_connect(&self) -> bool {
         self.ejected || self.is_overdue
     }
 
@@ -326,7 +326,10 @@ impl Endpoint {
     /// Marks the endpoint as down until it has passed `rise` health checks. The successes of the
     /// endpoints that it replaces count towards that. Otherwise a name that has another address at
     /// each lookup would never be up again.
-    pub(super) fn require_rise<'e>(&mut self, replaced: impl IntoIterator<Item = &'e Self>) {
+    pub(super) fn mark_down_until_rise_checks_pass<'e>(
+        &mut self,
+        replaced: impl IntoIterator<Item = &'e Self>,
+    ) {
         self.health.set_down(
             replaced
                 .into_iter()
@@ -350,7 +353,7 @@ impl Endpoint {
     /// Whether this address can get new connections: it is up, isn't ejected by a client's failed
     /// connection, and its agent check allows them.
     pub(super) fn is_usable(&self) -> bool {
-        self.is_reached() && self.is_allowed_by_agent()
+        self.is_up_and_not_ejected() && self.is_allowed_by_agent()
     }
 
     /// Whether the endpoint's agent allows new connections. Without an agent they are allowed.
@@ -385,14 +388,14 @@ impl Endpoint {
 
     /// Whether this node reaches the address: it is up, and isn't ejected by a client's failed
     /// connection.
-    pub fn is_reached(&self) -> bool {
+    pub fn is_up_and_not_ejected(&self) -> bool {
         self.verdict() == Verdict::Up && !self.ejected
     }
 
     /// Whether the latest `rise` health checks have all succeeded, or the latest `fall` have all
     /// failed. Then the verdict doesn't depend on when this node began to check, so every node with
     /// these results has the same one.
-    pub(super) fn is_verdict_confirmed(&self, settings: &BackendSettings) -> bool {
+    pub(super) fn has_full_rise_or_fall_streak(&self, settings: &BackendSettings) -> bool {
         self.equal_results
             >= if self.last_check_failed {
                 settings.fall
@@ -406,14 +409,14 @@ impl Endpoint {
     ///
     /// A failed check alone isn't enough. A server that is about to stop often fails its checks on
     /// purpose, and serves its clients until it is marked as down.
-    pub(super) fn fails_checks_and_clients(&self, settings: &BackendSettings) -> bool {
+    pub(super) fn fails_last_check_and_client_connects(&self, settings: &BackendSettings) -> bool {
         let has_replied = self
             .failure
             .as_deref()
             .is_some_and(CheckFailure::is_unexpected_reply);
         let would_client_fail = !has_replied && !settings.has_indirect_check;
         let is_repeated = self.equal_results > 1;
-        self.last_check_failed && (self.has_failed() || is_repeated && would_client_fail)
+        self.last_check_failed && (self.is_down_or_ejected() || is_repeated && would_client_fail)
     }
 
     /// Whether the present series of failed health checks spans at least `time`, from its first
@@ -429,7 +432,7 @@ impl Endpoint {
     }
 
     /// Whether this address is down, or ejected by a client's failed connection.
-    pub(super) fn has_failed(&self) -> bool {
+    pub(super) fn is_down_or_ejected(&self) -> bool {
         self.verdict() == Verdict::Down || self.ejected
     }
 }

@@ -19,8 +19,8 @@ pub(crate) use self::endpoint::CheckRun;
 pub use self::endpoint::Endpoint;
 pub use self::health::{CheckResult, Health};
 pub use self::pool::{EndpointState, Pool, PoolTarget, Pools};
+pub use self::reach::BackendReach;
 pub(crate) use self::reach::Peers;
-pub use self::reach::Reach;
 pub(crate) use self::set::Services;
 
 use std::collections::BTreeMap;
@@ -29,8 +29,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use self::reach::Losses;
-use self::tally::Tally;
+use self::reach::BackendLosses;
+use self::tally::BackendStateTally;
 use crate::model::{
     AdminState, BackendId, Balance, MemberId, ServiceId, ServiceSettings, Time, Verdict,
     VerdictChange,
@@ -59,7 +59,7 @@ pub struct Service {
     /// until a backend changes.
     backends: Arc<Vec<Backend>>,
     #[serde(skip)]
-    tally: Tally,
+    tally: BackendStateTally,
     #[serde(skip)]
     check_interval: Duration,
     #[serde(skip)]
@@ -67,7 +67,7 @@ pub struct Service {
     #[serde(skip)]
     balance: Balance,
     #[serde(skip)]
-    losses: Losses,
+    losses: BackendLosses,
 }
 
 impl Service {
@@ -141,7 +141,7 @@ impl Service {
     }
 
     fn recount_backend_states(&mut self) {
-        self.tally = Tally::default();
+        self.tally = BackendStateTally::default();
         self.backends
             .iter()
             .for_each(|backend| self.tally.add(backend));
@@ -276,7 +276,7 @@ impl Service {
     /// How long a change of [`is_healthy`](Self::is_healthy) has to last before it can be compared
     /// with other nodes. Zero unless an agent check has caused the change: the other nodes can
     /// repeat a health check at once, but have to wait for the agent's next report.
-    pub(crate) fn settling_time(&self) -> Duration {
+    pub(crate) fn delay_before_health_comparison(&self) -> Duration {
         if self.is_changed_by_agent {
             self.max_detection_lag()
         } else {
@@ -427,7 +427,7 @@ mod tests {
             }
             let backend = &service.backends()[0];
             assert_eq!(backend.verdict(), Verdict::Up);
-            assert!(backend.last_checks_failed() && !backend.is_verdict_confirmed());
+            assert!(backend.last_checks_failed() && !backend.has_full_rise_or_fall_streak());
             service.check(0, false);
         }
         assert_eq!(service.backends()[0].verdict(), Verdict::Down);
@@ -482,7 +482,7 @@ mod tests {
             "a check that began earlier doesn't count"
         );
         assert!(!service.eject(0), "nor does a failed connection");
-        assert!(!service.backends()[0].has_failed());
+        assert!(!service.backends()[0].is_down_or_ejected());
         assert_eq!(
             service.set_first(AdminState::Ready),
             Some(AdminChange::ResumeChecks)
@@ -520,7 +520,7 @@ mod tests {
                     result @ (0 | 1) => _ = service.check(0, result == 0),
                     _ => service.change_backend(0, change),
                 }
-                let mut tally = Tally::default();
+                let mut tally = BackendStateTally::default();
                 tally.add(&plain);
                 assert_eq!(
                     (service.tally, service.backends[0].verdict()),

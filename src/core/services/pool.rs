@@ -261,8 +261,9 @@ impl Service {
         // When a UDP backend's port is closed, only one session per second gets the ICMP error,
         // which ejects the address. So the other sessions leave an ejected address too, if there is
         // another one.
-        let is_ejected =
-            |endpoint: &Endpoint| endpoint.verdict() == Verdict::Up && !endpoint.is_reached();
+        let is_ejected = |endpoint: &Endpoint| {
+            endpoint.verdict() == Verdict::Up && !endpoint.is_up_and_not_ejected()
+        };
         let leaves_ejected = settings.is_udp
             && !balance.keeps_backend_until_marked_down()
             && !chosen.targets.is_empty();
@@ -362,7 +363,7 @@ fn build_pool_from_backends(backends: &[&Backend], service: &ServiceSettings) ->
     let mut has_unchecked = false;
     for backend in backends.iter().filter(|backend| backend.weight() > 0) {
         let settings = backend.settings();
-        has_unchecked |= backend.is_unchecked();
+        has_unchecked |= backend.awaits_first_health_check();
         let target = |address| PoolTarget {
             instance: instances
                 .get(&EndpointId::new(address, settings.id))
@@ -375,8 +376,10 @@ fn build_pool_from_backends(backends: &[&Backend], service: &ServiceSettings) ->
         let parts = match settings.address {
             // The backend has no health check to wait for. Use it at once, so that the first
             // clients go to the backends in the file's order.
-            BackendAddress::Fixed(address) if settings.has_no_check && backend.is_unchecked() => {
-                vec![Part {
+            BackendAddress::Fixed(address)
+                if settings.has_no_check && backend.awaits_first_health_check() =>
+            {
+                vec![WeightedAddress {
                     address,
                     fraction: 1.0,
                     is_unchecked: false,
@@ -387,7 +390,7 @@ fn build_pool_from_backends(backends: &[&Backend], service: &ServiceSettings) ->
             }
             _ => split_weight_among_addresses(backend, balance),
         };
-        let mut last_resorts = backend.fallback_addresses();
+        let mut last_resorts = backend.last_resort_addresses();
         last_resorts.retain(|address| parts.iter().all(|part| part.address != *address));
         fallback.extend(last_resorts.into_iter().map(target));
         for part in parts {
@@ -411,7 +414,7 @@ fn build_pool_from_backends(backends: &[&Backend], service: &ServiceSettings) ->
 }
 
 /// An address of a backend, with its fraction of the backend's weight.
-struct Part {
+struct WeightedAddress {
     address: SocketAddr,
     fraction: f64,
     is_unchecked: bool,
@@ -421,7 +424,7 @@ struct Part {
 ///
 /// With `balance = "first"` unchecked addresses stay in the list, so that it doesn't matter which
 /// check ends first. An ejected address stays, too.
-fn split_weight_among_addresses(backend: &Backend, balance: Balance) -> Vec<Part> {
+fn split_weight_among_addresses(backend: &Backend, balance: Balance) -> Vec<WeightedAddress> {
     let keeps_places = balance.is_sticky() && backend.admin_state() == AdminState::Ready;
     let is_unchecked = |endpoint: &Endpoint| keeps_places && endpoint.verdict() == Verdict::Unknown;
     let mut checked = backend.weighted_addresses();
@@ -429,7 +432,7 @@ fn split_weight_among_addresses(backend: &Backend, balance: Balance) -> Vec<Part
     if balance.keeps_backend_until_marked_down() {
         checked.extend(
             backend
-                .fallback_addresses()
+                .last_resort_addresses()
                 .into_iter()
                 .map(|address| (address, 1.0)),
         );
@@ -442,12 +445,12 @@ fn split_weight_among_addresses(backend: &Backend, balance: Balance) -> Vec<Part
     let part = |endpoint: &Endpoint| {
         let address = endpoint.address().unwrap_or(UNRESOLVED);
         match checked.iter().find(|(known, _)| *known == address) {
-            Some((_, part)) => Some(Part {
+            Some((_, part)) => Some(WeightedAddress {
                 address,
                 fraction: part * (checked.len() as f64 / all),
                 is_unchecked: false,
             }),
-            None => is_unchecked(endpoint).then_some(Part {
+            None => is_unchecked(endpoint).then_some(WeightedAddress {
                 address,
                 fraction: 1.0 / all,
                 is_unchecked: true,
@@ -463,7 +466,7 @@ fn split_weight_among_addresses(backend: &Backend, balance: Balance) -> Vec<Part
 /// An address keeps its clients while it is unchecked, or ejected by a failed connection. Only UDP
 /// leaves an ejected one, because most sessions don't get the ICMP error. An address that is down
 /// doesn't pass its fraction on to the others: they would draw clients from healthy servers.
-fn split_weight_for_source_hash(backend: &Backend, is_udp: bool) -> Vec<Part> {
+fn split_weight_for_source_hash(backend: &Backend, is_udp: bool) -> Vec<WeightedAddress> {
     let has_clients = |endpoint: &&Endpoint| match endpoint.verdict() {
         _ if backend.admin_state() != AdminState::Ready => false,
         Verdict::Up if is_udp => endpoint.is_usable(),
@@ -485,7 +488,7 @@ fn split_weight_for_source_hash(backend: &Backend, is_udp: bool) -> Vec<Part> {
     let part = |endpoint: &Endpoint| {
         let address = endpoint.address().unwrap_or(UNRESOLVED);
         let fraction = f64::from(endpoint.share) / shares * endpoint.share_factor();
-        Part {
+        WeightedAddress {
             address,
             fraction,
             is_unchecked: endpoint.verdict() == Verdict::Unknown,

@@ -20,7 +20,7 @@ pub(super) const LOSS_TIME: Duration = Duration::from_secs(15);
 /// How many of a service's backends would get clients on some node, and how many of these one node
 /// has *lost*: their health checks keep failing there while they pass on another node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Reach {
+pub struct BackendReach {
     /// The number of the service's backends that would get clients on some node, including the lost
     /// ones. It may be left at 0 if none is lost.
     pub total: u32,
@@ -75,8 +75,8 @@ impl Peers<'_> {
 
 /// The summary of a service's backends that are down on this node but up on another.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Losses {
-    pub(super) reach: Reach,
+pub(super) struct BackendLosses {
+    pub(super) reach: BackendReach,
     /// A backend that would get clients on another node is down here, but its checks haven't failed
     /// for [`LOSS_TIME`] yet.
     pub(super) is_pending: bool,
@@ -104,7 +104,7 @@ impl Service {
             let backend = &self.backends[*position];
             !backend.is_lost && backend.fails_checks() && !backend.has_failed_for(LOSS_TIME)
         });
-        self.losses = Losses {
+        self.losses = BackendLosses {
             reach: count_lost_backends(&counted, is_lost),
             is_pending,
         };
@@ -130,13 +130,13 @@ impl Service {
             return true;
         }
         backend.has_failed_for(LOSS_TIME)
-            && !self.is_tested_only_here(backend)
+            && !self.fails_test_that_peers_do_not_run(backend)
             && peers.has_node_with_steady_checks(self, position)
     }
 
     /// Whether a backend's checks fail at a port that only the node with the clients tests. Their
     /// success on another node then shows nothing.
-    fn is_tested_only_here(&self, backend: &Backend) -> bool {
+    fn fails_test_that_peers_do_not_run(&self, backend: &Backend) -> bool {
         let settings = backend.settings();
         let is_refused = backend.failure() == Some(&CheckFailure::Refused);
         // A client that finds a UDP port closed fails its node's checks of any type.
@@ -183,20 +183,20 @@ impl Service {
 
     /// How many of the service's backends would get clients on some node, and how many of these
     /// fail their checks on this node but not on another, as of the last update.
-    pub(crate) fn backend_reach(&self) -> Reach {
+    pub(crate) fn backend_reach(&self) -> BackendReach {
         self.losses.reach
     }
 
     /// How many of the service's backends would get clients on some node, and how many of these
     /// `member` advertises as lost, because their checks fail there but not on another node.
-    pub(crate) fn backend_reach_of(&self, member: MemberId, peers: Peers<'_>) -> Reach {
+    pub(crate) fn backend_reach_of(&self, member: MemberId, peers: Peers<'_>) -> BackendReach {
         let is_lost = |position| peers.has_member_lost_backend(member, self, position);
         count_lost_backends(&self.backends_in_use_on_any_node(is_lost, peers), is_lost)
     }
 
     /// Whether a backend is down on this node and up on another, but for less than the 15 s after
     /// which that lowers this node's priority.
-    pub(crate) fn may_lose_backend_soon(&self) -> bool {
+    pub(crate) fn has_backend_newly_down_only_here(&self) -> bool {
         self.losses.is_pending
     }
 
@@ -234,9 +234,9 @@ impl Service {
 
 /// Counts the backends at the positions in `counted`, and those among them for which `is_lost` is
 /// true.
-fn count_lost_backends(counted: &[usize], is_lost: impl Fn(usize) -> bool) -> Reach {
+fn count_lost_backends(counted: &[usize], is_lost: impl Fn(usize) -> bool) -> BackendReach {
     let lost = counted.iter().filter(|position| is_lost(**position));
-    Reach {
+    BackendReach {
         total: counted.len() as u32,
         lost: lost.count() as u32,
     }

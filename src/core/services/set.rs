@@ -8,12 +8,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::backend::AdminChange;
-use super::{Backend, CheckResult, CheckRun, Health, Peers, Reach, Service};
+use super::{Backend, BackendReach, CheckResult, CheckRun, Health, Peers, Service};
 use crate::event::{Effects, Output};
 use crate::model::{
-    Advice, BackendId, BackendSet, CheckFailure, CheckId, CheckSettings, CommandFailure, MemberId,
-    Overrides, ResolvedAddress, ServiceId, Settings, Time, Tracked, Verdict, VerdictChange,
-    VipSettings,
+    AgentAdvice, BackendId, BackendSet, CheckFailure, CheckId, CheckSettings, CommandFailure,
+    MemberId, Overrides, ResolvedAddress, ServiceId, Settings, Time, Tracked, Verdict,
+    VerdictChange, VipSettings,
 };
 
 /// The services and the checks of this node.
@@ -156,7 +156,7 @@ impl Services {
         &mut self,
         id: BackendId,
         address: SocketAddr,
-        advice: Advice,
+        advice: AgentAdvice,
         failure: Option<&CheckFailure>,
         effects: &mut Effects,
     ) {
@@ -319,7 +319,7 @@ impl Services {
         if std::mem::take(&mut self.is_check_due) {
             self.check_backends_now(|_| true, effects);
         }
-        if self.slow_start_deadline().is_some_and(|at| at <= now) {
+        if self.next_slow_start_step_at().is_some_and(|at| at <= now) {
             for service in self
                 .list
                 .iter_mut()
@@ -365,21 +365,21 @@ impl Services {
 
     /// How many backends of a tracked service count for its weight, and how many of them are down
     /// on this node but not on another. Both are 0 for a `[[check]]`, which has no backends.
-    pub(crate) fn backend_reach(&self, tracked: Tracked) -> Reach {
+    pub(crate) fn backend_reach(&self, tracked: Tracked) -> BackendReach {
         match tracked {
             Tracked::Service(id) => self.get(id).map(Service::backend_reach).unwrap_or_default(),
-            Tracked::Check(_) => Reach::default(),
+            Tracked::Check(_) => BackendReach::default(),
         }
     }
 
-    pub(crate) fn slow_start_deadline(&self) -> Option<Time> {
+    pub(crate) fn next_slow_start_step_at(&self) -> Option<Time> {
         let starting = self
             .list
             .iter()
             .filter(|service| service.tally.starting_slowly > 0);
         starting
             .flat_map(Service::backends)
-            .filter_map(Backend::slow_start_deadline)
+            .filter_map(Backend::next_slow_start_step_at)
             .min()
     }
 
@@ -408,7 +408,11 @@ impl Services {
     ///
     /// The other node's clients may have found a UDP port closed, which then fails its checks of
     /// any type. So this node has to test the port, too.
-    pub(crate) fn recheck_for_comparison(&self, id: ServiceId, effects: &mut Effects) {
+    pub(crate) fn recheck_backends_to_compare_with_peer(
+        &self,
+        id: ServiceId,
+        effects: &mut Effects,
+    ) {
         let udp = self.get(id).filter(|service| service.is_udp);
         let backends = udp.into_iter().flat_map(Service::backends);
         for backend in backends.filter(|backend| backend.settings().has_indirect_check) {
@@ -468,15 +472,15 @@ impl Services {
 
     /// Whether this node's verdict (up or down) on any backend differs from that of `member`, and
     /// rests on fewer than `rise` or `fall` equal results; see
-    /// [`Backend::has_unconfirmed_verdict`].
-    pub(crate) fn has_unconfirmed_verdict(&self, member: MemberId) -> bool {
+    /// [`Backend::has_tentative_verdict_differing_from`].
+    pub(crate) fn has_tentative_verdict_differing_from(&self, member: MemberId) -> bool {
         let unconfirmed = self
             .list
             .iter()
             .filter(|service| service.tally.unconfirmed > 0);
         unconfirmed
             .flat_map(Service::backends)
-            .any(|backend| backend.has_unconfirmed_verdict(member))
+            .any(|backend| backend.has_tentative_verdict_differing_from(member))
     }
 
     pub(crate) fn are_listening(&self) -> bool {

@@ -26,13 +26,13 @@ const PRECISION: Duration = Duration::from_millis(20);
 /// steady.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Steadiness {
+pub(super) struct CheckSteadiness {
     /// How long a successful check usually takes; `None` before the first one.
     usual: Option<Duration>,
     steady_from: Time,
 }
 
-impl Steadiness {
+impl CheckSteadiness {
     pub(super) fn record(&mut self, run: &CheckRun<'_>) {
         if run.failure.is_some() {
             self.steady_from = run.time.end + STEADY_TIME;
@@ -77,7 +77,7 @@ mod tests {
             (vec![Some(1001), Some(1), Some(1001)], false),
             (vec![Some(1), None, Some(1)], false),
         ] {
-            let mut steadiness = Steadiness::default();
+            let mut steadiness = CheckSteadiness::default();
             for duration in &checks {
                 steadiness.record(&CheckRun {
                     time: at(0)..at(duration.unwrap_or(0)),

@@ -5,7 +5,7 @@ use super::Backend;
 
 /// How many of a service's backends are in each state. A backend can count in several fields.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
+pub(crate) struct BackendStateTally {
     /// The backends that get new connections; see [`Backend::is_usable`].
     pub(crate) usable: usize,
     /// The backends that wait for their first health check.
@@ -28,11 +28,11 @@ pub(crate) struct Tally {
     /// The backends that are up for one member and down for another. This node counts as a member.
     pub(crate) disputed: usize,
     /// The number of backends whose checks keep failing on this node while they pass on another;
-    /// see [`Backend::is_lost`].
+    /// see [`Backend::is_down_here_but_up_on_peer`].
     pub(crate) lost: usize,
 }
 
-impl Tally {
+impl BackendStateTally {
     pub(super) fn add(&mut self, backend: &Backend) {
         self.counters_for(backend).for_each(|count| *count += 1);
     }
@@ -46,21 +46,24 @@ impl Tally {
     fn counters_for(&mut self, backend: &Backend) -> impl Iterator<Item = &mut usize> {
         let counts = [
             (&mut self.usable, backend.is_usable()),
-            (&mut self.unchecked, backend.is_unchecked()),
-            (&mut self.reached, backend.is_reached()),
-            (&mut self.failed, backend.has_failed()),
+            (&mut self.unchecked, backend.awaits_first_health_check()),
+            (&mut self.reached, backend.is_up_and_not_ejected()),
+            (&mut self.failed, backend.is_down_or_ejected()),
             (
                 &mut self.passing,
                 backend.is_usable() && !backend.last_checks_failed(),
             ),
-            (&mut self.awaited, !backend.is_sweep_complete()),
-            (&mut self.unconfirmed, !backend.is_verdict_confirmed()),
+            (&mut self.awaited, !backend.is_checked_in_current_sweep()),
+            (
+                &mut self.unconfirmed,
+                !backend.has_full_rise_or_fall_streak(),
+            ),
             (
                 &mut self.starting_slowly,
-                backend.slow_start_deadline().is_some(),
+                backend.next_slow_start_step_at().is_some(),
             ),
             (&mut self.disputed, backend.member_verdicts().is_disputed()),
-            (&mut self.lost, backend.is_lost()),
+            (&mut self.lost, backend.is_down_here_but_up_on_peer()),
         ];
         counts
             .into_iter()

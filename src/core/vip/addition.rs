@@ -12,8 +12,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::election::quorum::{Intent, NO_TERM, Quorum};
-use crate::election::{Election, ElectionAction, Situation};
+use crate::election::quorum::{NO_TERM, Quorum, VoteIntent};
+use crate::election::{Election, ElectionAction, ElectionSituation};
 use crate::event::Output;
 use crate::guard::{VipOrder, VipReport};
 use crate::model::{Cause, Time, VipId, VipState};
@@ -21,7 +21,7 @@ use crate::model::{Cause, Time, VipId, VipState};
 /// The addresses that a reload has added to a VIP, with an election of their own, until they become
 /// part of the VIP.
 #[derive(Debug, Clone)]
-pub(crate) struct Addition {
+pub(crate) struct AddedAddresses {
     pub(super) addresses: Arc<[IpAddr]>,
     pub(crate) election: Election,
     /// Why this node can't configure the addresses that the reload has added; `None` if it can.
@@ -31,7 +31,7 @@ pub(crate) struct Addition {
     has_released: bool,
 }
 
-impl Addition {
+impl AddedAddresses {
     pub(super) fn new(addresses: Arc<[IpAddr]>) -> Self {
         Self {
             addresses,
@@ -47,7 +47,7 @@ impl Addition {
     pub(super) fn update(
         &mut self,
         holds_vip: bool,
-        of_vip: &Situation<'_>,
+        of_vip: &ElectionSituation<'_>,
         outputs: &mut Vec<Output>,
     ) -> bool {
         let mut situation = self.election_situation(of_vip);
@@ -62,7 +62,7 @@ impl Addition {
         // The VIP's hold and fence last as long as the grants for its other addresses. So the added
         // ones may join only when their grants last as long (R13 of `PROTOCOL.md`).
         self.election.hold_start_and_end().is_some()
-            && situation.granted_until() >= of_vip.granted_until()
+            && situation.majority_granted_until() >= of_vip.majority_granted_until()
     }
 
     /// Passes a report of the guard process about the addresses that a reload has added, such as
@@ -70,7 +70,7 @@ impl Addition {
     pub(super) fn record_guard_report(
         &mut self,
         report: VipReport,
-        of_vip: &Situation<'_>,
+        of_vip: &ElectionSituation<'_>,
         outputs: &mut Vec<Output>,
     ) {
         let situation = self.election_situation(of_vip);
@@ -128,14 +128,14 @@ impl Addition {
     /// the guard process has no order for them, and no votes are requested.
     pub(super) fn is_idle(&self) -> bool {
         self.election.vrrp_state() != VipState::Active
-            && self.election.vote_intent() == Intent::None
+            && self.election.vote_intent() == VoteIntent::None
     }
 
     /// The input for the election of the addresses that a reload has added. It is a copy of the
     /// VIP's own input, with these addresses and a second id. No member advertises that id, so only
     /// probes and votes decide this election.
-    fn election_situation<'a>(&self, of_vip: &Situation<'a>) -> Situation<'a> {
-        Situation {
+    fn election_situation<'a>(&self, of_vip: &ElectionSituation<'a>) -> ElectionSituation<'a> {
+        ElectionSituation {
             vip: of_vip.vip.id_for_added_addresses(),
             addresses: Arc::clone(&self.addresses),
             ..of_vip.clone()

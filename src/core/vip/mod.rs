@@ -20,15 +20,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use self::addition::Addition;
-use self::presence::{Facts, Presence};
-use self::resets::Resets;
-use self::ring::{RingRole, RingView};
-use crate::election::quorum::{Intent, Quorum};
-use crate::election::{self, Election, ElectionAction, SavedElection, Situation};
+use self::addition::AddedAddresses;
+use self::presence::{AddressPresence, PresenceInputs};
+use self::resets::ConnectionResets;
+use self::ring::{PacketPassingRingView, RingRole};
+use crate::election::quorum::{Quorum, VoteIntent};
+use crate::election::{self, Election, ElectionAction, ElectionSituation, SavedElection};
 use crate::event::{Claimant, Output};
-use crate::guard::{Reset, Ring, Shares, VipOrder, VipReport};
-use crate::local::{Context, Sample};
+use crate::guard::{ConnectionShares, ConnectionsToReset, Ring, VipOrder, VipReport};
+use crate::local::{Context, IndicatorSample};
 use crate::members::silence_until_suspect;
 use crate::model::timing::LONGEST_SLEEP;
 use crate::model::{
@@ -49,10 +49,10 @@ pub struct VipInstance {
     /// The addresses that the VIP's election covers: the configured ones, except those that a
     /// reload has just added. Those are in `addition`.
     addresses: Arc<[IpAddr]>,
-    pub(crate) addition: Option<Addition>,
-    pub(crate) ring_view: RingView,
-    presence: Presence,
-    pub(crate) resets: Resets,
+    pub(crate) addition: Option<AddedAddresses>,
+    pub(crate) ring_view: PacketPassingRingView,
+    presence: AddressPresence,
+    pub(crate) resets: ConnectionResets,
     /// When and why this node last released the VIP. Cleared when it holds the VIP again.
     released: Option<(Time, Cause)>,
     /// Since when this node has tried to acquire the VIP.
@@ -84,9 +84,9 @@ pub(crate) struct SavedVip {
     election: SavedElection,
     addresses: Option<Vec<IpAddr>>,
     candidate: SavedCandidate,
-    ring_view: RingView,
-    presence: Option<Presence>,
-    confirmed_resets: Reset,
+    ring_view: PacketPassingRingView,
+    presence: Option<AddressPresence>,
+    confirmed_resets: ConnectionsToReset,
     released: Option<(Time, Cause)>,
 }
 
@@ -106,9 +106,9 @@ impl VipInstance {
             addition: None,
             candidate: Candidate::new(settings),
             election: Election::starting_after_term(last_term),
-            ring_view: RingView::default(),
-            presence: Presence::ABSENT,
-            resets: Resets::default(),
+            ring_view: PacketPassingRingView::default(),
+            presence: AddressPresence::ABSENT,
+            resets: ConnectionResets::default(),
             released: None,
             attempting_since: None,
             hand_over_refusal: None,
@@ -139,7 +139,7 @@ impl VipInstance {
         self.candidate.restore(saved.candidate);
         self.released = saved.released;
         self.ring_view = saved.ring_view;
-        self.presence = saved.presence.unwrap_or(Presence::ABSENT);
+        self.presence = saved.presence.unwrap_or(AddressPresence::ABSENT);
         self.resets.confirmed = saved.confirmed_resets;
         if let Some(addresses) = saved.addresses {
             self.addresses = addresses.into();
@@ -169,10 +169,10 @@ impl VipInstance {
             configured.partition(|address| self.addresses.contains(address));
         if kept.is_empty() && !added.is_empty() {
             kept = std::mem::take(&mut added);
-            self.election.handle_replaced_addresses(now);
+            self.election.give_up_addresses_replaced_by_reload(now);
         }
         self.addresses = kept.into();
-        self.addition = (!added.is_empty()).then(|| Addition::new(added.into()));
+        self.addition = (!added.is_empty()).then(|| AddedAddresses::new(added.into()));
     }
 
     /// Lets a holder acquire the addresses that a reload has added, and then makes them part of the
@@ -219,21 +219,21 @@ impl VipInstance {
         let intent = self.election.vote_intent();
         let term = self
             .term()
-            .saturating_add((intent == Intent::Acquire).into());
+            .saturating_add((intent == VoteIntent::Acquire).into());
         quorum.set_vote_intent(&self.addresses, intent, (id, term), now);
         if let Some(addition) = &mut self.addition {
             addition.update_votes(id, quorum, now);
         }
     }
 
-    pub(crate) fn election_situation<'a>(&self, context: &Context<'a>) -> Situation<'a> {
+    pub(crate) fn election_situation<'a>(&self, context: &Context<'a>) -> ElectionSituation<'a> {
         let Context {
             now,
             me,
             members,
             node,
         } = *context;
-        Situation {
+        ElectionSituation {
             now,
             vip: self.id(),
             addresses: Arc::clone(&self.addresses),
@@ -255,7 +255,7 @@ impl VipInstance {
 
     /// Returns this node's present results for the VIP's gateway, default routes, ports and
     /// listeners. Empty on a witness, a node that only votes.
-    pub(crate) fn measure_indicators(&mut self, context: &Context<'_>) -> Vec<Sample> {
+    pub(crate) fn measure_indicators(&mut self, context: &Context<'_>) -> Vec<IndicatorSample> {
         // The guard of a witness has no VIPs, so it reports neither their interfaces nor their gateways.
         if context.node.settings.witness {
             return Vec::new();
@@ -323,7 +323,7 @@ impl VipInstance {
     pub(crate) fn run_election_step<T>(
         &mut self,
         context: &Context<'_>,
-        step: impl FnOnce(&mut Election, &Situation<'_>) -> T,
+        step: impl FnOnce(&mut Election, &ElectionSituation<'_>) -> T,
     ) -> T {
         let situation = self.election_situation(context);
         let result = step(&mut self.election, &situation);
@@ -347,12 +347,12 @@ impl VipInstance {
                     if transition.to == VipState::Active {
                         self.candidate.begin_hold(context);
                         self.resets.record_addresses_were_missing();
-                        self.presence = Presence::Holding;
+                        self.presence = AddressPresence::Holding;
                         self.released = None;
                     } else if transition.from == VipState::Active {
                         self.released = Some((transition.at, transition.cause));
-                        if let Presence::Holding = self.presence {
-                            self.presence = Presence::Lost;
+                        if let AddressPresence::Holding = self.presence {
+                            self.presence = AddressPresence::Lost;
                         }
                     }
                     self.outputs.push(Output::Transition(transition));
@@ -374,13 +374,13 @@ impl VipInstance {
             self.presence
                 .after_release(is_planned, self.presence_inputs(context), context);
         self.send_order_to_guard(VipOrder::Release {
-            drain: self.has_hidden_addresses(),
+            drain: self.has_addresses_hidden_from_arp(),
         });
     }
 
-    fn presence_inputs(&self, context: &Context<'_>) -> Facts<'_> {
+    fn presence_inputs(&self, context: &Context<'_>) -> PresenceInputs<'_> {
         let ineligibility = self.candidate.ineligibility;
-        Facts {
+        PresenceInputs {
             vip: self.settings(),
             ineligibility,
             lacks_network: self.candidate.lacks_network(),
@@ -402,17 +402,17 @@ impl VipInstance {
         if self.election.is_acquiring() {
             return;
         }
-        let was_hidden = self.has_hidden_addresses();
+        let was_hidden = self.has_addresses_hidden_from_arp();
         if self.election.is_claiming_or_acquiring()
             && now.since(since) >= context.node.timing.max_stale_address_time()
         {
             // Hidden addresses delay this node's own takeover: it gets no ICMP reply from them, so
             // it can't tell forged ARP replies from those of a real holder (R16 of `PROTOCOL.md`).
             if was_hidden {
-                self.presence = Presence::Lost;
+                self.presence = AddressPresence::Lost;
             }
         } else {
-            let mut presence = std::mem::replace(&mut self.presence, Presence::ABSENT);
+            let mut presence = std::mem::replace(&mut self.presence, AddressPresence::ABSENT);
             let mut outputs = Vec::new();
             presence.update(
                 &self.resets,
@@ -423,7 +423,7 @@ impl VipInstance {
             self.presence = presence;
             self.outputs.append(&mut outputs);
         }
-        if self.has_hidden_addresses() != was_hidden {
+        if self.has_addresses_hidden_from_arp() != was_hidden {
             self.send_order_to_guard(VipOrder::Release { drain: !was_hidden });
         }
     }
@@ -436,7 +436,7 @@ impl VipInstance {
             self.presence
                 .connections_to_end(&self.resets, self.presence_inputs(context), context);
         // A kind of connection that may exist again needs a new reset later. A pause admits none.
-        if !matches!(self.presence, Presence::Paused { .. }) {
+        if !matches!(self.presence, AddressPresence::Paused { .. }) {
             self.resets.confirmed = self.resets.confirmed & cuts.programs;
         }
         let counts = self.presence.draining_since().is_some();
@@ -539,9 +539,9 @@ impl VipInstance {
 
     /// Handles the guard's report that the kernel refuses to hide the VIP's addresses, which is to
     /// keep them without answering ARP or ND. The node then gives the addresses up.
-    pub(crate) fn record_hiding_refused(&mut self, context: &Context<'_>) {
-        if self.has_hidden_addresses() {
-            self.presence = Presence::after_hiding_refused(context.now);
+    pub(crate) fn record_arp_hiding_refused(&mut self, context: &Context<'_>) {
+        if self.has_addresses_hidden_from_arp() {
+            self.presence = AddressPresence::after_arp_hiding_refused(context.now);
         }
     }
 }
@@ -628,8 +628,8 @@ impl VipInstance {
 
     /// Whether the kernel has the VIP's addresses but answers no ARP or ND for them. That lets a
     /// node serve connections without being the holder.
-    pub fn has_hidden_addresses(&self) -> bool {
-        self.presence.is_hidden()
+    pub fn has_addresses_hidden_from_arp(&self) -> bool {
+        self.presence.is_hidden_from_arp()
     }
 
     /// The open connections through this node, by the latest count, while the VIP drains here after
@@ -637,7 +637,7 @@ impl VipInstance {
     pub fn draining_connections(&self) -> Option<u64> {
         let drains = matches!(
             self.presence,
-            Presence::Paused { .. } | Presence::Draining(_)
+            AddressPresence::Paused { .. } | AddressPresence::Draining(_)
         );
         if drains {
             self.resets.connections
@@ -646,20 +646,20 @@ impl VipInstance {
         }
     }
 
-    pub(crate) fn awaits_first_connection_count(&self, now: Time) -> bool {
+    pub(crate) fn awaits_count_of_draining_connections(&self, now: Time) -> bool {
         self.presence
-            .awaits_first_connection_count(&self.resets, now)
+            .awaits_count_of_draining_connections(&self.resets, now)
     }
 
     /// This node's place in the ring, the chain of the nodes that have connections of the VIP:
     /// above all, the node to which it passes the packets of unknown connections.
-    pub fn ring(&self) -> Ring {
+    pub fn place_in_packet_passing_ring(&self) -> Ring {
         self.ring_view.ring
     }
 
     /// How the guard process spreads the VIP's new connections over the nodes, with
     /// `active = "all"`.
-    pub fn connection_shares(&self) -> &Shares {
+    pub fn connection_shares(&self) -> &ConnectionShares {
         &self.ring_view.shares
     }
 
@@ -670,20 +670,20 @@ impl VipInstance {
 
     /// Whether the test packets fail to arrive from the node that would pass the VIP's packets on
     /// to this one.
-    fn misses_test_packets(&self) -> bool {
+    fn misses_test_packets_from_peer(&self) -> bool {
         self.ring_view.peer.is_some() && self.ring_view.is_reached == Some(false)
     }
 
     /// Whether this node gets no clients despite `active = "all"`, because the test packets that
     /// the holder passes on to it don't arrive.
-    pub fn misses_spread_packets(&self) -> bool {
-        self.settings().is_all_active && self.misses_test_packets()
+    pub fn misses_active_active_packets(&self) -> bool {
+        self.settings().is_all_active && self.misses_test_packets_from_peer()
     }
 
     /// This node's MTU in bytes, if test packets of that size don't arrive from the node that
     /// passes the VIP's packets on, while smaller ones do.
-    pub fn blocked_mtu(&self) -> Option<u16> {
-        if self.misses_test_packets() {
+    pub fn mtu_at_which_test_packets_fail(&self) -> Option<u16> {
+        if self.misses_test_packets_from_peer() {
             self.ring_view.blocked_mtu
         } else {
             None
@@ -695,12 +695,13 @@ impl VipInstance {
     pub fn cannot_drain(&self) -> bool {
         let vip = self.settings();
         vip.drains_after_move()
-            && (self.ring_view.is_refused || !vip.is_all_active && self.misses_test_packets())
+            && (self.ring_view.is_refused
+                || !vip.is_all_active && self.misses_test_packets_from_peer())
     }
 
     /// The VIP's checks and other measurements that are confirmed to fail on this node and to pass
     /// on another eligible one.
-    pub fn own_failures(&self) -> &[Indicator] {
+    pub fn failures_that_peers_lack(&self) -> &[Indicator] {
         &self.candidate.disadvantage.indicators
     }
 
@@ -709,18 +710,18 @@ impl VipInstance {
             mac: self.candidate.mac,
             holds: self.holds_or_acquires(),
             held_since: self.election.hold_start_and_end().map(|(since, _)| since),
-            is_hidden: self.has_hidden_addresses(),
+            is_hidden: self.has_addresses_hidden_from_arp(),
             is_worse: self.candidate.disadvantage.has_more_faults,
             may_be_worse: self.candidate.disadvantage.may_have_more_faults
                 || context.node.paths.abilities.awaits_check,
             is_candidate: self.candidate.ineligibility.is_none(),
             failed_checks: self.candidate.count_failed_checks(context),
-            is_full: self.is_full(context),
+            is_full: self.has_no_room_for_clients(context),
         }
     }
 
     /// Whether this node has no room for further clients of the VIP.
-    fn is_full(&self, context: &Context<'_>) -> bool {
+    fn has_no_room_for_clients(&self, context: &Context<'_>) -> bool {
         context.node.paths.host.full_vips.contains(&self.id())
     }
 
@@ -735,15 +736,16 @@ impl VipInstance {
         self.state() == VipState::Active || self.election.is_acquiring()
     }
 
-    pub(crate) fn is_in_ring(&self) -> bool {
-        self.presence.is_in_ring() || self.settings().is_all_active && self.holds_or_acquires()
+    pub(crate) fn is_in_packet_passing_ring(&self) -> bool {
+        self.presence.is_in_packet_passing_ring()
+            || self.settings().is_all_active && self.holds_or_acquires()
     }
 
     /// Whether this backup's ports failed the path checks when it last held the VIP, and nothing
     /// has shown a repair since. `POLICY.md` calls such a node *marked*. False while it holds the
     /// VIP.
     pub fn has_failed_in_last_hold(&self) -> bool {
-        self.state() != VipState::Active && self.candidate.path.is_marked()
+        self.state() != VipState::Active && self.candidate.path.has_ports_that_failed_as_holder()
     }
 
     /// The addresses of `local_ports` at which no program listened when this backup last held the
@@ -754,13 +756,13 @@ impl VipInstance {
         }
         self.candidate
             .path
-            .marked_ports_without_listener(&self.candidate.indicators)
+            .failed_ports_without_listener(&self.candidate.indicators)
     }
 
     /// Whether this node is in hold-down: it isn't eligible for a while, because it could not keep
     /// the addresses.
     pub fn is_held_down(&self, now: Time) -> bool {
-        self.candidate.hold_down_at(now).is_some()
+        self.candidate.active_hold_down(now).is_some()
     }
 
     /// Whether this node may advertise less often, because no other node waits for it: it neither
@@ -769,7 +771,7 @@ impl VipInstance {
     pub(crate) fn may_advertise_less_often(&self) -> bool {
         self.state() != VipState::Active
             && !self.election.is_claiming_or_acquiring()
-            && !(self.settings().is_all_active && self.has_hidden_addresses())
+            && !(self.settings().is_all_active && self.has_addresses_hidden_from_arp())
     }
 
     /// This VIP's entry in this node's advertisement.
@@ -799,15 +801,15 @@ impl VipInstance {
             path: path.map_or(Verdict::Unknown, |result| result.verdict),
             path_may_serve: path.is_some_and(|result| result.may_serve),
             has_answered: own.path.has_answered,
-            is_marked: own.path.is_marked(),
-            is_full: self.is_full(context),
-            in_ring: self.is_in_ring(),
+            is_marked: own.path.has_ports_that_failed_as_holder(),
+            is_full: self.has_no_room_for_clients(context),
+            in_ring: self.is_in_packet_passing_ring(),
             draining_connections: self
                 .draining_connections()
                 .map(|count| u32::try_from(count).unwrap_or(u32::MAX)),
             serves: self.ring_view.serves,
             failed_checks: own.count_failed_checks(context),
-            address_answered: self.election.is_address_answered(),
+            address_answered: self.election.is_address_answered_by_other_host(),
             ineligibility: own.ineligibility,
             hand_over_refusal: self.hand_over_refusal,
         }
@@ -825,7 +827,7 @@ impl VipInstance {
                 self.state(),
                 election.advertises_claim(),
                 election.claimed_at(),
-                election.is_address_answered(),
+                election.is_address_answered_by_other_host(),
             ),
             (
                 candidate.candidacy,
@@ -834,13 +836,13 @@ impl VipInstance {
                     .map(|hand_over_refusal| hand_over_refusal.reason),
             ),
             (
-                self.is_in_ring(),
+                self.is_in_packet_passing_ring(),
                 self.ring_view.serves,
                 self.draining_connections().is_some(),
             ),
             (
                 candidate.neighbours.neighbour.is_some(),
-                candidate.path.is_marked(),
+                candidate.path.has_ports_that_failed_as_holder(),
                 candidate.disadvantage.indicators.len(),
             ),
         )
@@ -855,7 +857,7 @@ impl VipInstance {
             && (self.addition.is_none() || !self.is_holding())
             && self.presence.draining_since().is_none()
             && !self.resets.has_unconfirmed_reset()
-            && !self.ring().is_in_doubt;
+            && !self.place_in_packet_passing_ring().is_in_doubt;
         if !is_stable {
             context.now
         } else if self.settings().is_all_active || self.settings().is_routed {

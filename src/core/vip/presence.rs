@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::resets::{Cuts, Resets};
+use super::resets::{ConnectionResets, ConnectionsToEnd};
 use crate::event::Output;
-use crate::guard::Reset;
+use crate::guard::ConnectionsToReset;
 use crate::local::Context;
 use crate::model::timing::ARP_CONVERGENCE;
 use crate::model::{Cause, MemberId, ServiceId, Time, Tracked, VipSettings, Weight};
-use crate::policy::Contribution;
+use crate::policy::PriorityContribution;
 
 /// The shortest time for which a node keeps a VIP's addresses after it has reset their connections.
 /// The kernel can't send the TCP resets without the addresses.
@@ -32,7 +32,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// What this node does with a VIP's addresses and connections. An upgrade passes it on, so the
 /// names are part of the saved state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) enum Presence {
+pub(super) enum AddressPresence {
     /// The kernel doesn't have the VIP's addresses. With `active = "all"`, an eligible node may add
     /// them from `retry_at` on.
     Absent { retry_at: Time },
@@ -76,7 +76,7 @@ pub(super) struct Drain {
 /// The inputs of the state machine for a VIP's addresses and connections, apart from those that all
 /// VIPs of the node share.
 #[derive(Clone, Copy)]
-pub(super) struct Facts<'a> {
+pub(super) struct PresenceInputs<'a> {
     pub(super) vip: &'a VipSettings,
     /// Why this node isn't eligible for the VIP; `None` if it is.
     pub(super) ineligibility: Option<Cause>,
@@ -93,7 +93,7 @@ pub(super) struct Facts<'a> {
     pub(super) released: Option<(Time, Cause)>,
 }
 
-impl Presence {
+impl AddressPresence {
     pub(super) const ABSENT: Self = Self::Absent {
         retry_at: Time::ZERO,
     };
@@ -103,19 +103,19 @@ impl Presence {
 
     /// The state after the kernel has refused to keep the VIP's addresses without answering ARP or
     /// ND: the node has no addresses, and may try again in 2 s.
-    pub(super) fn after_hiding_refused(now: Time) -> Self {
+    pub(super) fn after_arp_hiding_refused(now: Time) -> Self {
         Self::Absent {
             retry_at: now + RETRY_INTERVAL,
         }
     }
 
     /// Whether the kernel has the addresses, and must not answer ARP or ND for them.
-    pub(super) fn is_hidden(&self) -> bool {
+    pub(super) fn is_hidden_from_arp(&self) -> bool {
         !matches!(self, Self::Absent { .. } | Self::Holding | Self::Lost)
     }
 
     /// Whether the other nodes have to pass the packets of unknown connections to this one.
-    pub(super) fn is_in_ring(&self) -> bool {
+    pub(super) fn is_in_packet_passing_ring(&self) -> bool {
         matches!(
             self,
             Self::Serving { .. } | Self::Paused { .. } | Self::Draining(_)
@@ -137,11 +137,11 @@ impl Presence {
     pub(super) fn after_release(
         &self,
         is_planned: bool,
-        facts: Facts<'_>,
+        facts: PresenceInputs<'_>,
         context: &Context<'_>,
     ) -> Self {
         match self {
-            _ if self.is_hidden() => self.clone(),
+            _ if self.is_hidden_from_arp() => self.clone(),
             _ if facts.may_serve => Self::SERVING,
             _ if is_planned => Self::draining_or_paused(None, facts, context),
             Self::Holding => match time_to_wait_for_new_holder(facts, context) {
@@ -152,7 +152,11 @@ impl Presence {
         }
     }
 
-    fn draining_or_paused(ends_at: Option<Time>, facts: Facts<'_>, context: &Context<'_>) -> Self {
+    fn draining_or_paused(
+        ends_at: Option<Time>,
+        facts: PresenceInputs<'_>,
+        context: &Context<'_>,
+    ) -> Self {
         let drain = Drain {
             since: context.now,
             ends_at,
@@ -170,8 +174,8 @@ impl Presence {
     /// the services whose draining is over.
     pub(super) fn update(
         &mut self,
-        resets: &Resets,
-        facts: Facts<'_>,
+        resets: &ConnectionResets,
+        facts: PresenceInputs<'_>,
         context: &Context<'_>,
         outputs: &mut Vec<Output>,
     ) {
@@ -197,7 +201,12 @@ impl Presence {
 
     /// The state to which this one has to change now; `None` if it stays. Only the VIP's election
     /// begins and ends `Holding`.
-    fn next_state(&self, resets: &Resets, facts: Facts<'_>, context: &Context<'_>) -> Option<Self> {
+    fn next_state(
+        &self,
+        resets: &ConnectionResets,
+        facts: PresenceInputs<'_>,
+        context: &Context<'_>,
+    ) -> Option<Self> {
         let now = context.now;
         let is_stopping = context.node.stop.is_some_and(|stop| now >= stop.cuts_at);
         let resetting = Self::Resetting { since: now };
@@ -215,7 +224,7 @@ impl Presence {
                 paused_until: *until,
             }),
             _ if facts.may_serve => Some(Self::SERVING),
-            Self::Lost => match network_restart_deadline(facts, context) {
+            Self::Lost => match wait_for_network_restart_until(facts, context) {
                 Some(ends_at) => Some(Self::draining_or_paused(Some(ends_at), facts, context)),
                 None => facts.holder.map(|_| resetting),
             },
@@ -248,14 +257,14 @@ impl Presence {
     /// state.
     pub(super) fn connections_to_end(
         &self,
-        resets: &Resets,
-        facts: Facts<'_>,
+        resets: &ConnectionResets,
+        facts: PresenceInputs<'_>,
         context: &Context<'_>,
-    ) -> Cuts {
+    ) -> ConnectionsToEnd {
         let now = context.now;
         let vip = facts.vip;
         let confirmed = resets.confirmed;
-        let mut cuts = Cuts::default();
+        let mut cuts = ConnectionsToEnd::default();
         match self {
             Self::Absent { .. } | Self::Lost => {}
             // The connections to a silent holder continue if it returns.
@@ -268,7 +277,7 @@ impl Presence {
                     .released
                     .is_some_and(|(at, _)| now.since(at) < vip.drain_timeout);
                 cuts.services = has_moved && has_held && !facts.ring_works;
-                cuts.programs = Reset {
+                cuts.programs = ConnectionsToReset {
                     stranded: true,
                     local_ports: cuts.services,
                     other_ports: confirmed.other_ports || has_moved,
@@ -283,7 +292,7 @@ impl Presence {
                 } else {
                     is_late
                 };
-                cuts.programs = Reset {
+                cuts.programs = ConnectionsToReset {
                     // A short draining, as after another node's pause, leaves the connections of
                     // this node's clients to that node intact.
                     stranded: confirmed.stranded
@@ -296,7 +305,7 @@ impl Presence {
             }
             Self::Resetting { .. } => {
                 cuts.services = true;
-                cuts.programs = Reset::PROGRAMS;
+                cuts.programs = ConnectionsToReset::PROGRAMS;
             }
         }
         cuts
@@ -304,11 +313,15 @@ impl Presence {
 
     /// Whether the VIP has just begun to drain on this node, and the first count of its open
     /// connections is about to arrive. This is true for 300 ms at most.
-    pub(super) fn awaits_first_connection_count(&self, resets: &Resets, now: Time) -> bool {
+    pub(super) fn awaits_count_of_draining_connections(
+        &self,
+        resets: &ConnectionResets,
+        now: Time,
+    ) -> bool {
         let is_new = self
             .draining_since()
             .is_some_and(|since| now.since(since) < RESET_TIME);
-        is_new && self.is_in_ring() && resets.connections.is_none()
+        is_new && self.is_in_packet_passing_ring() && resets.connections.is_none()
     }
 }
 
@@ -320,7 +333,12 @@ impl Drain {
     /// Stops waiting for another node to take the VIP if one has. Orders the proxy to close the
     /// connections of each service whose `drain_timeout` has just ended, or that allows one writer
     /// while the holder uses another backend.
-    fn update(&mut self, facts: Facts<'_>, context: &Context<'_>, outputs: &mut Vec<Output>) {
+    fn update(
+        &mut self,
+        facts: PresenceInputs<'_>,
+        context: &Context<'_>,
+        outputs: &mut Vec<Output>,
+    ) {
         if facts.holder.is_some() && !facts.lacks_network {
             self.ends_at = None;
         }
@@ -346,7 +364,10 @@ impl Drain {
 
 /// How long a node that has released a VIP because of a fault keeps the addresses, for its open
 /// connections, while no other node holds the VIP. `None` if it gives them up at once.
-fn time_to_wait_for_new_holder(facts: Facts<'_>, context: &Context<'_>) -> Option<Duration> {
+fn time_to_wait_for_new_holder(
+    facts: PresenceInputs<'_>,
+    context: &Context<'_>,
+) -> Option<Duration> {
     let vip = facts.vip;
     match facts.ineligibility? {
         // The network may return within `hang_timeout`, and the connections could then continue.
@@ -363,7 +384,10 @@ fn time_to_wait_for_new_holder(facts: Facts<'_>, context: &Context<'_>) -> Optio
 /// removed the VIP's addresses and the network has then failed. `None` otherwise. A restart of the
 /// network service looks like that: it removes all addresses, and the guard process reports the
 /// VIP's first.
-fn network_restart_deadline(facts: Facts<'_>, context: &Context<'_>) -> Option<Time> {
+fn wait_for_network_restart_until(
+    facts: PresenceInputs<'_>,
+    context: &Context<'_>,
+) -> Option<Time> {
     let (released_at, cause) = facts.released?;
     let ends_at = released_at + context.node.timing.hang_timeout;
     let is_restart = cause == Cause::AddressRemoved && facts.lacks_network;
@@ -376,7 +400,7 @@ fn has_failed_check(vip: &VipSettings, context: &Context<'_>) -> bool {
     let fails = |tracked: Tracked, weight: Weight| {
         let result = context.node.services.tracked_result(tracked);
         let is_known = result.number.is_some() || result.verdict.is_up().is_some();
-        is_known && weight.contribution_for_result(result) == Contribution::Ineligible
+        is_known && weight.contribution_for_result(result) == PriorityContribution::Ineligible
     };
     vip.track
         .iter()

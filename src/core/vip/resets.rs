@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::event::Output;
-use crate::guard::Reset;
+use crate::guard::ConnectionsToReset;
 use crate::model::timing::ARP_CONVERGENCE;
 use crate::model::{Time, VipId};
 
@@ -22,22 +22,22 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Which connections of a VIP on this node have to end.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Cuts {
+pub(super) struct ConnectionsToEnd {
     /// The proxy has to close its connections at the VIP, also those of services that a reload has
     /// removed.
     pub(super) services: bool,
-    pub(super) programs: Reset,
+    pub(super) programs: ConnectionsToReset,
 }
 
 /// The progress of ending one VIP's connections on this node: which resets are wanted, which the
 /// guard process has confirmed, and how many connections remain.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Resets {
-    wanted: Cuts,
+pub(crate) struct ConnectionResets {
+    wanted: ConnectionsToEnd,
     /// When the set of connections that have to end (`wanted`) last changed.
     changed_at: Time,
     /// The kinds of connections that the guard process has reset, and that need no further reset.
-    pub(super) confirmed: Reset,
+    pub(super) confirmed: ConnectionsToReset,
     /// When the latest order to reset and count connections was given. `None` if the next one is
     /// due at once.
     ordered_at: Option<Time>,
@@ -48,14 +48,14 @@ pub(crate) struct Resets {
     is_counted: bool,
 }
 
-impl Resets {
+impl ConnectionResets {
     /// Adds the orders to end the `wanted` kinds of connections to `outputs`, and repeats them at
     /// intervals until the guard process has confirmed them. With `counts` the orders are repeated
     /// after that too, because each one also counts the open connections.
     pub(super) fn order_resets_if_due(
         &mut self,
         vip: VipId,
-        wanted: Cuts,
+        wanted: ConnectionsToEnd,
         counts: bool,
         now: Time,
         outputs: &mut Vec<Output>,
@@ -101,7 +101,7 @@ impl Resets {
         self.confirmed.stranded = false;
     }
 
-    pub(crate) fn record_confirmation(&mut self, reset: Reset) {
+    pub(crate) fn record_confirmation(&mut self, reset: ConnectionsToReset) {
         self.confirmed |= reset & self.wanted.programs;
     }
 
@@ -123,7 +123,7 @@ impl Resets {
     /// Whether the connections in `cuts` have been reset, so that the node may remove the VIP's
     /// addresses. The kernel can't send resets without the addresses. A node that `is_stopping`
     /// waits for the guard's confirmation for 2 s at most.
-    pub(super) fn are_done(&self, cuts: Cuts, is_stopping: bool, now: Time) -> bool {
+    pub(super) fn are_done(&self, cuts: ConnectionsToEnd, is_stopping: bool, now: Time) -> bool {
         let is_late = now.since(self.changed_at) > COUNT_TIMEOUT;
         let is_confirmed = !self.has_unconfirmed_reset() || is_late && is_stopping;
         cuts == self.wanted && is_confirmed && (self.is_counted || is_late)

@@ -22,7 +22,7 @@
 //!
 //! A hypervisor can drop the packets that nodes pass on, because their source is the client's
 //! address. So a node checks that before it needs the ring: see
-//! [`RingView::can_pass_packets`].
+//! [`PacketPassingRingView::can_pass_packets`].
 
 use std::time::Duration;
 
@@ -30,12 +30,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::election::Rank;
 use crate::event::Output;
-use crate::guard::{Reached, Ring, Shares, VipOrder};
+use crate::guard::{ConnectionShares, Ring, SpreadCheckResult, VipOrder};
 use crate::local::Context;
-use crate::members::Advertising;
+use crate::members::MemberWithVipEntry;
 use crate::model::timing::HOLD_RENEWAL;
 use crate::model::{Cause, Mac, MemberId, Time, VipAdvertisement, VipId, VipSettings};
-use crate::policy::ShareRank;
+use crate::policy::ActiveActiveRank;
 
 /// When a node that has connections of the VIP has been silent for this many of its advertisement
 /// intervals, the other nodes stop resetting unknown connections, which may be that node's. The
@@ -58,7 +58,7 @@ const JOIN_INTERVALS: u32 = 2;
 /// Each of them passes the packets of connections that it doesn't have to the next one.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct RingView {
+pub(crate) struct PacketPassingRingView {
     /// Since when this node has been in the ring, the chain of the nodes whose kernels accept the
     /// VIP's packets. `None` while it isn't.
     joined_at: Option<Time>,
@@ -87,7 +87,7 @@ pub(crate) struct RingView {
     #[serde(skip)]
     pub(crate) ring: Ring,
     #[serde(skip)]
-    pub(crate) shares: Shares,
+    pub(crate) shares: ConnectionShares,
     /// The nodes that get a share of the new connections, this one included.
     #[serde(skip)]
     pub(super) serving: Vec<MemberId>,
@@ -121,7 +121,7 @@ pub(super) struct RingRole {
     pub(super) is_full: bool,
 }
 
-impl RingView {
+impl PacketPassingRingView {
     /// Whether the nodes can pass the VIP's packets on, so that connections can continue on this
     /// node while another one holds the VIP. Before the test packets have a result, this is
     /// assumed. A later failure ends the draining.
@@ -129,11 +129,11 @@ impl RingView {
         !self.is_refused && self.is_reached != Some(false)
     }
 
-    pub(crate) fn record_test_packet_result(&mut self, reached: Reached) {
-        self.is_reached = Some(reached == Reached::ByAll);
+    pub(crate) fn record_test_packet_result(&mut self, reached: SpreadCheckResult) {
+        self.is_reached = Some(reached == SpreadCheckResult::ByAll);
         self.blocked_mtu = match reached {
-            Reached::BySmall(mtu) => Some(mtu),
-            Reached::ByAll | Reached::ByNone => None,
+            SpreadCheckResult::BySmall(mtu) => Some(mtu),
+            SpreadCheckResult::ByAll | SpreadCheckResult::ByNone => None,
         };
     }
 
@@ -172,9 +172,9 @@ impl RingView {
         };
 
         let ring = if is_member {
-            self.build_ring(role.mac, &others, context)
+            self.find_place_in_packet_passing_ring(role.mac, &others, context)
         } else {
-            self.leave_ring()
+            self.leave_packet_passing_ring()
         };
         if std::mem::replace(&mut self.ring, ring) != ring {
             outputs.push(Output::Order(vip.id, VipOrder::SetRing(ring)));
@@ -192,7 +192,7 @@ impl RingView {
             .iter()
             .map(|other| other.vip.mac)
             .chain(self.serves.then_some(role.mac));
-        let mut shares = Shares::default();
+        let mut shares = ConnectionShares::default();
         if vip.is_all_active {
             // With `announce = "route"` the router spreads the connections, so the guard gets no
             // nodes.
@@ -226,7 +226,7 @@ impl RingView {
         vip: VipId,
         role: RingRole,
         context: &Context<'a>,
-    ) -> Vec<Other<'a>> {
+    ) -> Vec<RingPeer<'a>> {
         let now = context.now;
         let members = context.members;
         let holders = members
@@ -238,7 +238,7 @@ impl RingView {
                 .filter(|other| other.vip.in_ring)
         });
         let mut others = Vec::new();
-        for Advertising { id, member, vip } in holders
+        for MemberWithVipEntry { id, member, vip } in holders
             .chain(in_ring.into_iter().flatten())
             .filter(|other| !other.member.is_confirmed_dead())
         {
@@ -288,7 +288,7 @@ impl RingView {
             let times = [doubted_at, skipped_at, outdated_at, given_up_at];
             self.schedule_update_at(times.into_iter().filter(|at| now < *at).min());
             let has_other_view = !member.receives_same_nodes(context.me);
-            others.push(Other {
+            others.push(RingPeer {
                 id,
                 vip,
                 is_doubted: is_replaced || has_other_view || now >= doubted_at,
@@ -299,7 +299,12 @@ impl RingView {
         others
     }
 
-    fn build_ring(&mut self, own: Mac, others: &[Other<'_>], context: &Context<'_>) -> Ring {
+    fn find_place_in_packet_passing_ring(
+        &mut self,
+        own: Mac,
+        others: &[RingPeer<'_>],
+        context: &Context<'_>,
+    ) -> Ring {
         let now = context.now;
         // Skip silent nodes only if another node remains. If all are silent, they are in the way of
         // no other node, and stay in the ring: perhaps only their daemons are late.
@@ -331,7 +336,7 @@ impl RingView {
         }
     }
 
-    fn leave_ring(&mut self) -> Ring {
+    fn leave_packet_passing_ring(&mut self) -> Ring {
         self.others = Vec::new();
         self.is_reached = None;
         Ring::default()
@@ -343,7 +348,7 @@ impl RingView {
         &mut self,
         vip: &VipSettings,
         role: RingRole,
-        serving: &[Other<'_>],
+        serving: &[RingPeer<'_>],
         context: &Context<'_>,
     ) -> bool {
         let Context {
@@ -356,8 +361,9 @@ impl RingView {
             return false;
         };
         // Only nodes with a share are compared, so a fault that all of them have takes no share.
-        let own = ShareRank::new(role.failed_checks, role.is_full);
-        let is_better = |other: &Other<'_>| ShareRank::from_advertisement(other.vip) > own;
+        let own = ActiveActiveRank::new(role.failed_checks, role.is_full);
+        let is_better =
+            |other: &RingPeer<'_>| ActiveActiveRank::from_advertisement(other.vip) > own;
         let is_worse = role.is_worse || serving.iter().any(is_better);
         if role.holds {
             // If no other node serves, a worse holder is better than none. A holder announces its
@@ -407,7 +413,7 @@ impl RingView {
 }
 
 /// Another node in the VIP's ring, the chain of the nodes that have connections of the VIP.
-struct Other<'a> {
+struct RingPeer<'a> {
     id: MemberId,
     vip: &'a VipAdvertisement,
     is_doubted: bool,
@@ -434,7 +440,7 @@ fn test_packet_sender(
     } else {
         vip.drains_after_move() && (role.holds || role.is_hidden)
     };
-    let is_peer = |peer: &Advertising<'_>| {
+    let is_peer = |peer: &MemberWithVipEntry<'_>| {
         // A node that an operator has drained still counts as the peer, so that the test's result
         // doesn't vanish with a move.
         let is_working = matches!(peer.vip.ineligibility, None | Some(Cause::Drain));

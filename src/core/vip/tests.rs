@@ -319,9 +319,9 @@ fn a_draining_node_that_gets_replies_for_the_stale_time_ends_its_draining_and_ca
     node.other = None;
     node.answered_by = Some((LOWER_MAC, true));
     node.run_for(node.core.timing().max_stale_address_time());
-    assert!(node.core.vips()[0].has_hidden_addresses());
+    assert!(node.core.vips()[0].has_addresses_hidden_from_arp());
     node.run_for(INTERVAL * 5);
-    assert!(!node.core.vips()[0].has_hidden_addresses());
+    assert!(!node.core.vips()[0].has_addresses_hidden_from_arp());
     node.answered_by = Some((LOWER_MAC, false));
     assert_eq!(
         node.time_until_active().as_secs(),

@@ -8,7 +8,7 @@ use crate::doctor::{Case, Finding, Level, Topic, as_daemon};
 use chinthe_config::{self as config, Backend, Check, Endpoint, HealthCheckKind, Service};
 use chinthe_core::{CheckFailure, CommandFailure};
 use chinthe_health::{self as health, trial::Results};
-use chinthe_node::trial::{self, Tolerance, Trial};
+use chinthe_node::trial::{self, ConfigTrial, Tolerance};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 const NO_RESULT_HINT: &str = "`chinthe status` shows the result of a running node";
@@ -18,7 +18,7 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
     if let Err(failure) = health::read_client_certificates(&mut config, config::files::open) {
         return vec![failure.into()];
     }
-    let trial = Trial {
+    let trial = ConfigTrial {
         config: &config,
         running: None,
     };

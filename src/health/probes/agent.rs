@@ -9,7 +9,7 @@ use crate::transport::connection;
 use crate::transport::conversation::Conversation;
 use crate::transport::stream::until;
 use chinthe_config::AgentCheck;
-use chinthe_core::{Advice, BackendId, CheckFailure};
+use chinthe_core::{AgentAdvice, BackendId, CheckFailure};
 
 /// The state according to an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct AgentReport {
     /// The backend's address.
     pub address: SocketAddr,
     /// The state and weight that the agent asks for.
-    pub advice: Advice,
+    pub advice: AgentAdvice,
     /// Why the backend is down, if the agent reports that.
     pub reason: Option<String>,
 }
@@ -101,9 +101,9 @@ impl Agent {
         }
     }
 
-    pub(crate) fn advice(&self) -> Advice {
+    pub(crate) fn advice(&self) -> AgentAdvice {
         let percent = if self.is_drained { 0 } else { self.percent };
-        Advice {
+        AgentAdvice {
             is_down: self.down.is_some(),
             percent,
             max_connections: self.max_connections,
@@ -145,7 +145,7 @@ mod tests {
             agent.apply(line);
             assert_eq!(
                 agent.advice(),
-                Advice {
+                AgentAdvice {
                     is_down,
                     percent,
                     ..agent.advice()

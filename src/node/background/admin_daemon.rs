@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 
-use crate::background::inbox::{InboxSender, Notification};
-use crate::background::{ReloadRequest, ReloadRequests};
+use crate::background::inbox::{DriverNotification, InboxSender};
+use crate::background::{ReloadRequest, ReloadRequestSender};
 use crate::cluster::roster::scrape_targets;
-use crate::observe::observer::Observer;
+use crate::observe::observer::StatusObserver;
 use crate::observe::snapshot::list_overrides;
 use crate::trial::Tolerance;
-use crate::upgrade::{Requester, StartReason, read_connection_list};
+use crate::upgrade::{NewDaemonReason, Requester, read_connection_list};
 use chinthe_config::ErrorReport;
 use chinthe_core::Core;
 use chinthe_privileged::clock;
@@ -37,9 +37,9 @@ const WORKER_TIMEOUT: Duration = Duration::from_secs(2);
 const FRESH: Duration = Duration::from_millis(5);
 
 pub(crate) struct AdminDaemon {
-    pub(crate) observer: Arc<Observer>,
+    pub(crate) observer: Arc<StatusObserver>,
     pub(crate) driver: InboxSender,
-    pub(crate) reload_requests: ReloadRequests,
+    pub(crate) reload_requests: ReloadRequestSender,
     pub(crate) launcher: Arc<Launcher>,
     pub(crate) pause: watch::Receiver<bool>,
     pub(crate) tracing: Option<Tracing>,
@@ -52,7 +52,7 @@ impl Daemon for AdminDaemon {
         match self.observer.latest_snapshot() {
             // The sender of this channel is dropped, so the caller doesn't wait.
             Some(snapshot) if clock::now().since(snapshot.now) < FRESH => oneshot::channel().1,
-            _ => self.driver.send_request(Notification::Refresh),
+            _ => self.driver.send_request(DriverNotification::Refresh),
         }
     }
 
@@ -108,7 +108,7 @@ impl Daemon for AdminDaemon {
         let own = proxy.list_connections(id);
         let old = self
             .driver
-            .send_request(|answer| Notification::ListOldConnections(id, answer));
+            .send_request(|answer| DriverNotification::ListOldConnections(id, answer));
         let mut services = self.observer.build_status(&snapshot).services;
         services.retain(|known| service.as_ref().is_none_or(|name| known.name == *name));
         tokio::spawn(async move {
@@ -146,7 +146,7 @@ impl Daemon for AdminDaemon {
     ) -> oneshot::Receiver<OverrideResult> {
         let span = tracing::Span::current();
         self.driver
-            .send_request(|answer| Notification::SetOverride {
+            .send_request(|answer| DriverNotification::SetOverride {
                 request,
                 operator,
                 answer,
@@ -184,7 +184,7 @@ impl Daemon for AdminDaemon {
 
     fn baseline(&self) -> oneshot::Receiver<serde_json::Value> {
         let (answer, result) = oneshot::channel();
-        let baseline = self.driver.send_request(Notification::Baseline);
+        let baseline = self.driver.send_request(DriverNotification::Baseline);
         tokio::spawn(async move {
             if let Ok(Ok(json)) = baseline.await.map(serde_json::to_value) {
                 let _ = answer.send(json);
@@ -206,10 +206,12 @@ impl Daemon for AdminDaemon {
             if if_new && !launcher.has_new_binary_installed() {
                 reload_requests.send(ReloadRequest::Node(requester, Tolerance::Removals));
             } else {
-                driver.send(Notification::StartNewDaemon(StartReason::Replace {
-                    changed: None,
-                    requester,
-                }));
+                driver.send(DriverNotification::StartNewDaemon(
+                    NewDaemonReason::Replace {
+                        changed: None,
+                        requester,
+                    },
+                ));
             }
         });
         result
@@ -227,15 +229,16 @@ impl Daemon for AdminDaemon {
         }
         .emit();
         self.driver
-            .send_request(|answer| Notification::Adopt(request, answer))
+            .send_request(|answer| DriverNotification::Adopt(request, answer))
     }
 
     fn forget(&self, node: String, operator: String) -> oneshot::Receiver<Result<(), ErrorReport>> {
-        self.driver.send_request(|answer| Notification::Forget {
-            node,
-            operator,
-            answer,
-        })
+        self.driver
+            .send_request(|answer| DriverNotification::Forget {
+                node,
+                operator,
+                answer,
+            })
     }
 
     fn dropped_events(&self) -> u64 {

@@ -23,16 +23,17 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::background::inbox::Notification;
-use crate::background::reload::{Checks, Reloads, daemon_unavailable_error};
+use crate::background::inbox::DriverNotification;
+use crate::background::reload::{ConfigReloader, HealthCheckTrialMode, daemon_unavailable_error};
 use crate::cluster::gossip_keys;
 use crate::cluster::reload_messages::{
-    Answer, Member, Outcome, ReloadStep, Requests, StepRequest, View,
+    ClusterReloadView, ReloadParticipant, ReloadRequestsByNode, ReloadStep, ReloadStepAnswer,
+    ReloadStepOutcome, ReloadStepRequest,
 };
-use crate::trial::{Forecast, Tolerance, judge_forecasts};
+use crate::trial::{ReloadForecast, Tolerance, judge_forecasts};
 use crate::upgrade::Requester;
 use chinthe_config::{Config, ErrorReport, Failure, Secret, admin_listeners_digest};
-use chinthe_privileged::launcher::files::Files;
+use chinthe_privileged::launcher::files::ConfigFiles;
 use chinthe_report::admin::{ReloadResult, Reloaded};
 use chinthe_report::status::{APPLY_COMMAND, diff_command};
 use chinthe_report::telemetry::Event;
@@ -53,10 +54,10 @@ const VALIDITY_INTERVAL: Duration = Duration::from_secs(2);
 /// Configuration files that this node has accepted in the first step of `reload --cluster` (check).
 /// They are kept for the second step (apply).
 struct CheckedFiles {
-    files: Files,
+    files: ConfigFiles,
     node: String,
     config: Arc<Config>,
-    forecast: Forecast,
+    forecast: ReloadForecast,
     digest: String,
     secrets: Vec<Secret>,
     read_at: Instant,
@@ -64,7 +65,7 @@ struct CheckedFiles {
 
 /// The result of the first step of `reload --cluster`, if no node has refused its configuration
 /// files.
-struct Accepted {
+struct AcceptedClusterFiles {
     own: CheckedFiles,
     /// The other nodes that take part in the cluster reload: each node's name, and the digest of
     /// the configuration that it has checked.
@@ -83,7 +84,7 @@ impl CheckedFiles {
 
     /// Whether the cluster secrets in these files and those of the node that has sent `answer` are
     /// incompatible, so that one node would reject the other's messages.
-    fn has_other_secret_than(&self, answer: &Answer) -> bool {
+    fn has_secrets_incompatible_with(&self, answer: &ReloadStepAnswer) -> bool {
         let own = self.secret_ids();
         let theirs = &answer.secret_ids;
         own.first()
@@ -95,7 +96,7 @@ impl CheckedFiles {
 /// Both roles in `chinthe reload --cluster`: the node that sends the requests, and a node that
 /// answers them.
 pub(crate) struct ClusterReload<'a> {
-    reloads: &'a Reloads,
+    reloads: &'a ConfigReloader,
     /// When the configuration files of the latest reload were read. Checked files that were read
     /// before this time are stale, and are read again before they are applied.
     latest_read: Cell<Instant>,
@@ -105,7 +106,7 @@ pub(crate) struct ClusterReload<'a> {
 }
 
 impl<'a> ClusterReload<'a> {
-    pub(crate) fn new(reloads: &'a Reloads) -> Self {
+    pub(crate) fn new(reloads: &'a ConfigReloader) -> Self {
         Self {
             reloads,
             latest_read: Cell::new(Instant::now()),
@@ -130,12 +131,12 @@ impl<'a> ClusterReload<'a> {
         force: bool,
         is_tried: bool,
     ) -> ReloadResult {
-        let check = StepRequest {
+        let check = ReloadStepRequest {
             id: u64::from_ne_bytes(random()),
             step: ReloadStep::Check,
             is_tried,
         };
-        let Accepted {
+        let AcceptedClusterFiles {
             mut own,
             expected,
             left_out,
@@ -154,12 +155,12 @@ impl<'a> ClusterReload<'a> {
         let other_admin_listeners = self.nodes_with_other_admin_listeners(&own.config).await?;
         self.reloads
             .inbox
-            .send(Notification::AcceptSecrets(std::mem::take(
+            .send(DriverNotification::AcceptSecrets(std::mem::take(
                 &mut own.secrets,
             )));
         let mut applied = self
             .request_step_from_nodes(
-                StepRequest {
+                ReloadStepRequest {
                     step: ReloadStep::Apply,
                     ..check
                 },
@@ -212,19 +213,19 @@ impl<'a> ClusterReload<'a> {
     /// than this node.
     async fn check_files_on_all_nodes(
         &self,
-        request: StepRequest,
+        request: ReloadStepRequest,
         without: &[String],
         force: bool,
-    ) -> Result<Accepted, ErrorReport> {
-        let View {
+    ) -> Result<AcceptedClusterFiles, ErrorReport> {
+        let ClusterReloadView {
             mut members,
             names,
             cluster,
             ..
         } = self.fetch_cluster_view().await?;
-        self.publish_gossip_value(gossip_keys::left_out_nodes_value(without));
+        self.publish_gossip_value(gossip_keys::reload_excluded_nodes_gossip_value(without));
         // All nodes run their checks at the same time.
-        self.publish_gossip_value(gossip_keys::reload_request_value(Some(request)));
+        self.publish_gossip_value(gossip_keys::reload_request_gossip_value(Some(request)));
         let deadline = Instant::now() + CHECK_TIMEOUT;
         let own = self.read_and_check_files(request.is_tried).await;
         if own.is_err() {
@@ -273,7 +274,7 @@ impl<'a> ClusterReload<'a> {
                 continue;
             };
             match (&outcome, &member.answer) {
-                (Ok(_), Some(answer)) if own.has_other_secret_than(answer) => {
+                (Ok(_), Some(answer)) if own.has_secrets_incompatible_with(answer) => {
                     *outcome = Err("its secret file differs from that of this node".into());
                 }
                 (Ok(digest), _) if *digest != own.digest => {
@@ -313,7 +314,7 @@ impl<'a> ClusterReload<'a> {
                 self.refused.notify_one();
                 refused.with_hint("no node has reloaded")
             })?;
-        Ok(Accepted {
+        Ok(AcceptedClusterFiles {
             own,
             expected,
             left_out: left_out.into_iter().collect(),
@@ -326,16 +327,16 @@ impl<'a> ClusterReload<'a> {
     /// as its outcome.
     async fn request_step_from_nodes(
         &self,
-        request: StepRequest,
+        request: ReloadStepRequest,
         nodes: impl Iterator<Item = &String>,
         deadline: Instant,
-    ) -> Result<BTreeMap<String, Outcome>, ErrorReport> {
-        self.publish_gossip_value(gossip_keys::reload_request_value(Some(request)));
+    ) -> Result<BTreeMap<String, ReloadStepOutcome>, ErrorReport> {
+        self.publish_gossip_value(gossip_keys::reload_request_gossip_value(Some(request)));
         let mut outcomes = BTreeMap::new();
         for name in nodes {
             let outcome = loop {
                 match self.fetch_cluster_view().await?.members.remove(name) {
-                    Some(Member {
+                    Some(ReloadParticipant {
                         answer: Some(answer),
                         ..
                     }) if answer.request == request => {
@@ -357,17 +358,17 @@ impl<'a> ClusterReload<'a> {
     }
 
     /// Answers the `reload --cluster` requests of other nodes until the control loop ends.
-    pub(crate) async fn answer_requests(&self, requests: watch::Receiver<Requests>) {
+    pub(crate) async fn answer_requests(&self, requests: watch::Receiver<ReloadRequestsByNode>) {
         tokio::select! {
                     () = self.answer_step_requests(requests) => {}
-                    () = self.watch_refused_files() => {}
+                    () = self.watch_refused_config_files() => {}
         }
     }
 
     /// Records that `chinthe apply` has refused the configuration files on disk with `error`. The
     /// status then shows them as a problem until they are valid.
-    pub(crate) async fn record_refusal(&self, error: &str) {
-        if let Some(digest) = self.reloads.digest_of_files().await {
+    pub(crate) async fn record_config_refusal(&self, error: &str) {
+        if let Some(digest) = self.reloads.digest_of_config_on_disk().await {
             self.reloads
                 .store_refusal(&digest, &Failure::without_hint(error).into());
         }
@@ -376,7 +377,7 @@ impl<'a> ClusterReload<'a> {
 
     /// After each refusal of the configuration files, reads them again periodically until they are
     /// valid. Until then the status reports them as a problem, because the next start would fail.
-    async fn watch_refused_files(&self) {
+    async fn watch_refused_config_files(&self) {
         loop {
             self.refused.notified().await;
             while !self.reloads.recheck_refused_files().await {
@@ -385,15 +386,15 @@ impl<'a> ClusterReload<'a> {
         }
     }
 
-    async fn answer_step_requests(&self, mut requests: watch::Receiver<Requests>) {
-        let mut answers: BTreeMap<String, Answer> = BTreeMap::new();
+    async fn answer_step_requests(&self, mut requests: watch::Receiver<ReloadRequestsByNode>) {
+        let mut answers: BTreeMap<String, ReloadStepAnswer> = BTreeMap::new();
         let mut stored: BTreeMap<u64, CheckedFiles> = BTreeMap::new();
         while requests.changed().await.is_ok() {
             let current = requests.borrow_and_update().clone();
             stored.retain(|id, _| current.values().any(|request| request.id == *id));
             if answers.keys().any(|name| !current.contains_key(name)) {
                 answers.retain(|name, _| current.contains_key(name));
-                self.publish_answers(&answers);
+                self.publish_answers_by_gossip(&answers);
             }
             for (name, request) in current {
                 if answers
@@ -421,7 +422,7 @@ impl<'a> ClusterReload<'a> {
                 let admin_listeners = stored
                     .get(&request.id)
                     .map(|checked| admin_listeners_digest(&checked.config));
-                let answer = Answer {
+                let answer = ReloadStepAnswer {
                     request,
                     outcome,
                     admin_listeners,
@@ -435,7 +436,7 @@ impl<'a> ClusterReload<'a> {
                         .unwrap_or_default(),
                 };
                 answers.insert(name, answer);
-                self.publish_answers(&answers);
+                self.publish_answers_by_gossip(&answers);
             }
         }
     }
@@ -473,7 +474,7 @@ impl<'a> ClusterReload<'a> {
         self.reloads
             .check_and_submit_files(
                 Ok(checked.files),
-                Checks::Skip,
+                HealthCheckTrialMode::Skip,
                 Requester {
                     by,
                     answer: Some(answer),
@@ -485,31 +486,33 @@ impl<'a> ClusterReload<'a> {
 
     fn withdraw_request(&self) {
         let values = vec![
-            gossip_keys::reload_request_value(None),
-            gossip_keys::left_out_nodes_value(&[]),
+            gossip_keys::reload_request_gossip_value(None),
+            gossip_keys::reload_excluded_nodes_gossip_value(&[]),
         ];
-        self.reloads.inbox.send(Notification::Publish(values));
+        self.reloads.inbox.send(DriverNotification::Publish(values));
     }
 
-    fn publish_answers(&self, answers: &BTreeMap<String, Answer>) {
-        let values = gossip_keys::reload_answer_values(answers.clone());
-        self.reloads.inbox.send(Notification::Publish(values));
+    fn publish_answers_by_gossip(&self, answers: &BTreeMap<String, ReloadStepAnswer>) {
+        let values = gossip_keys::reload_answer_gossip_values(answers.clone());
+        self.reloads.inbox.send(DriverNotification::Publish(values));
     }
 
     fn publish_gossip_value(&self, value: (String, String)) {
-        self.reloads.inbox.send(Notification::Publish(vec![value]));
-    }
-
-    async fn fetch_cluster_view(&self) -> Result<View, ErrorReport> {
         self.reloads
             .inbox
-            .send_request(Notification::ViewCluster)
+            .send(DriverNotification::Publish(vec![value]));
+    }
+
+    async fn fetch_cluster_view(&self) -> Result<ClusterReloadView, ErrorReport> {
+        self.reloads
+            .inbox
+            .send_request(DriverNotification::ViewCluster)
             .await
             .map_err(|_| daemon_unavailable_error())
     }
 }
 
-fn hint_to_remove_dead_node(name: &str, member: &Member) -> String {
+fn hint_to_remove_dead_node(name: &str, member: &ReloadParticipant) -> String {
     if member.node.entries.is_empty() {
         format!("if `{name}` is gone for good, run `chinthe forget {name}`")
     } else {
@@ -520,7 +523,7 @@ fn hint_to_remove_dead_node(name: &str, member: &Member) -> String {
 /// Returns the configuration digest of each node or, if any node has failed, a report with all
 /// errors.
 fn collect_digests_or_errors(
-    outcomes: BTreeMap<String, Outcome>,
+    outcomes: BTreeMap<String, ReloadStepOutcome>,
     hint: &str,
 ) -> Result<BTreeMap<String, String>, ErrorReport> {
     let mut digests = BTreeMap::new();

@@ -13,10 +13,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
-use crate::background::preparation::{Checked, Current};
-use crate::cluster::reload_messages::View;
+use crate::background::preparation::{PreparedReload, RunningNodeReply};
+use crate::cluster::reload_messages::ClusterReloadView;
 use crate::trial::Baseline;
-use crate::upgrade::{Requester, StartReason};
+use crate::upgrade::{NewDaemonReason, Requester};
 use chinthe_config::ErrorReport;
 use chinthe_core::{BackendId, ServiceId, VipId};
 use chinthe_health::HealthReport;
@@ -25,8 +25,8 @@ use chinthe_proxy::ProxyReport;
 use chinthe_report::admin::{AdoptRequest, AdoptResult, OverrideRequest, OverrideResult};
 
 /// How many notifications fit into the inbox of the control loop, which handles this many within a
-/// few milliseconds. Further ones are dropped, unless they have a [`Subject`]: the latest one for
-/// each subject is kept outside the queue.
+/// few milliseconds. Further ones are dropped, unless they have a [`NotificationSubject`]: the
+/// latest one for each subject is kept outside the queue.
 const CAPACITY: usize = 4096;
 /// Reports from health checks, proxy and gossip leave this many places in the inbox free, so that a
 /// flood of them can't displace a signal or an operator's request.
@@ -37,7 +37,7 @@ const MAX_WAITING: usize = CAPACITY / 4;
 
 /// A message from another thread to the driver, the thread that runs the control loop.
 #[derive(Debug)]
-pub(crate) enum Notification {
+pub(crate) enum DriverNotification {
     /// The result of a health check or of a `[[check]]` command.
     Health(HealthReport),
     Proxy(ProxyReport),
@@ -64,15 +64,15 @@ pub(crate) enum Notification {
         /// Whether SIGHUP has caused the reload. While a new daemon is starting, the control loop
         /// postpones such a reload and drops `answer`.
         is_signal: bool,
-        answer: oneshot::Sender<Current>,
+        answer: oneshot::Sender<RunningNodeReply>,
     },
     /// Asks for what this node has and serves at the moment. `chinthe doctor` and `chinthe apply`
     /// compare a new configuration file with that, in their own process.
     Baseline(oneshot::Sender<Baseline>),
-    StartNewDaemon(StartReason),
+    StartNewDaemon(NewDaemonReason),
     /// The result of reading and checking the configuration files for a reload. The control loop
     /// applies the new configuration, or reports the error.
-    Reload(Result<Box<Checked>, ErrorReport>, Requester),
+    Reload(Result<Box<PreparedReload>, ErrorReport>, Requester),
     /// Key-value pairs that this node publishes to the other nodes by gossip, for example its
     /// problems, its connections, or a step of `reload --cluster`.
     Publish(Vec<(String, String)>),
@@ -85,7 +85,7 @@ pub(crate) enum Notification {
     AcceptSecrets(Vec<chinthe_config::Secret>),
     /// Asks for the other nodes of the cluster and their latest answers to the requests of
     /// `reload --cluster`.
-    ViewCluster(oneshot::Sender<View>),
+    ViewCluster(oneshot::Sender<ClusterReloadView>),
     /// An operator removes a dead node from the list of the nodes that the cluster expects
     /// (`chinthe forget`).
     Forget {
@@ -109,7 +109,7 @@ pub(crate) enum Notification {
 /// repeat them. If the inbox is full, the latest notification for each subject is kept outside the
 /// queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Subject {
+enum NotificationSubject {
     Path(u64),
     Notified(VipId),
     Agent(BackendId, SocketAddr),
@@ -119,20 +119,24 @@ enum Subject {
 
 /// The notifications that did not fit into the inbox's queue and must not be lost: the latest one
 /// for each subject.
-type Overflow = Arc<Mutex<BTreeMap<Subject, Notification>>>;
+type InboxOverflow = Arc<Mutex<BTreeMap<NotificationSubject, DriverNotification>>>;
 
-impl Notification {
-    fn overflow_subject(&self) -> Option<Subject> {
+impl DriverNotification {
+    fn overflow_subject(&self) -> Option<NotificationSubject> {
         Some(match self {
-            Self::Health(HealthReport::Path { number, .. }) => Subject::Path(*number),
-            Self::Health(HealthReport::Notified { change, .. }) => Subject::Notified(change.vip.id),
-            Self::Health(HealthReport::Agent(agent)) => {
-                Subject::Agent(agent.backend, agent.address)
+            Self::Health(HealthReport::Path { number, .. }) => NotificationSubject::Path(*number),
+            Self::Health(HealthReport::Notified { change, .. }) => {
+                NotificationSubject::Notified(change.vip.id)
             }
-            Self::Gossip(gossip::Report::Directory(_)) => Subject::Directory,
-            Self::Gossip(gossip::Report::NameTaken { younger, .. }) => Subject::Namesake {
-                is_younger: *younger,
-            },
+            Self::Health(HealthReport::Agent(agent)) => {
+                NotificationSubject::Agent(agent.backend, agent.address)
+            }
+            Self::Gossip(gossip::Report::Directory(_)) => NotificationSubject::Directory,
+            Self::Gossip(gossip::Report::NameTaken { younger, .. }) => {
+                NotificationSubject::Namesake {
+                    is_younger: *younger,
+                }
+            }
             _ => return None,
         })
     }
@@ -152,28 +156,28 @@ impl Notification {
 /// The sending end of the control loop's inbox. Any thread can have a clone.
 #[derive(Clone)]
 pub(crate) struct InboxSender {
-    queue: SyncSender<Notification>,
+    queue: SyncSender<DriverNotification>,
     /// How many reports of health checks, proxy and gossip were sent since the control loop last
     /// emptied the queue.
     reports: Arc<AtomicUsize>,
-    overflow: Overflow,
+    overflow: InboxOverflow,
     wakeup: Arc<OwnedFd>,
 }
 
 /// The receiving end of the control loop's inbox. Its file descriptor becomes readable when the
 /// loop should wake up.
 pub(crate) struct DriverInbox {
-    queue: Receiver<Notification>,
+    queue: Receiver<DriverNotification>,
     reports: Arc<AtomicUsize>,
-    overflow: Overflow,
+    overflow: InboxOverflow,
     wakeup: Arc<OwnedFd>,
 }
 
-pub(crate) fn inbox_channel() -> io::Result<(InboxSender, DriverInbox)> {
+pub(crate) fn driver_inbox_channel() -> io::Result<(InboxSender, DriverInbox)> {
     let wakeup = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
     let (sender, queue) = sync_channel(CAPACITY);
     let reports = Arc::default();
-    let overflow = Overflow::default();
+    let overflow = InboxOverflow::default();
     let sender = InboxSender {
         queue: sender,
         reports: Arc::clone(&reports),
@@ -194,7 +198,7 @@ pub(crate) fn inbox_channel() -> io::Result<(InboxSender, DriverInbox)> {
 impl InboxSender {
     /// Queues a notification for the control loop. Never waits for a free place: [`CAPACITY`]
     /// describes what happens if the queue is full.
-    pub(crate) fn send(&self, notification: Notification) {
+    pub(crate) fn send(&self, notification: DriverNotification) {
         let Some(subject) = notification.overflow_subject() else {
             self.try_send(notification);
             return;
@@ -208,10 +212,12 @@ impl InboxSender {
 
     /// Queues a notification, and wakes the control loop if necessary. Returns the notification if
     /// the queue has no room for it, and `None` if it was queued.
-    fn try_send(&self, notification: Notification) -> Option<Notification> {
+    fn try_send(&self, notification: DriverNotification) -> Option<DriverNotification> {
         let is_report = matches!(
             notification,
-            Notification::Health(_) | Notification::Proxy(_) | Notification::Gossip(_)
+            DriverNotification::Health(_)
+                | DriverNotification::Proxy(_)
+                | DriverNotification::Gossip(_)
         );
         let waiting = if is_report {
             self.reports.fetch_add(1, Ordering::Relaxed)
@@ -236,7 +242,7 @@ impl InboxSender {
     /// dropped.
     pub(crate) fn send_request<T>(
         &self,
-        question: impl FnOnce(oneshot::Sender<T>) -> Notification,
+        question: impl FnOnce(oneshot::Sender<T>) -> DriverNotification,
     ) -> oneshot::Receiver<T> {
         let (answer, result) = oneshot::channel();
         self.send(question(answer));
@@ -246,7 +252,7 @@ impl InboxSender {
 
 impl DriverInbox {
     /// Removes and returns all queued notifications.
-    pub(crate) fn take_all(&self) -> Vec<Notification> {
+    pub(crate) fn take_all(&self) -> Vec<DriverNotification> {
         let _ = rustix::io::read(&*self.wakeup, &mut [0; 8]);
         let mut notifications: Vec<_> = self.queue.try_iter().take(CAPACITY).collect();
         // If a sender has the lock, these reports wait for the next round.
@@ -271,22 +277,25 @@ mod tests {
 
     #[test]
     fn notifications_that_do_not_fit_are_dropped() {
-        let (sender, inbox) = inbox_channel().unwrap();
+        let (sender, inbox) = driver_inbox_channel().unwrap();
         for _ in 0..CAPACITY + 10 {
-            sender.send(Notification::Seed {
+            sender.send(DriverNotification::Seed {
                 name: String::new(),
                 addresses: Vec::new(),
             });
         }
         assert_eq!(inbox.take_all().len(), CAPACITY);
         assert_eq!(inbox.take_all().len(), 0);
-        sender.send(Notification::Terminate);
-        assert!(matches!(inbox.take_all()[..], [Notification::Terminate]));
+        sender.send(DriverNotification::Terminate);
+        assert!(matches!(
+            inbox.take_all()[..],
+            [DriverNotification::Terminate]
+        ));
     }
 
     #[test]
     fn a_repeated_health_result_does_not_wake_the_driver() {
-        let (sender, inbox) = inbox_channel().unwrap();
+        let (sender, inbox) = driver_inbox_channel().unwrap();
         for (is_repeated, wakes) in [(true, false), (false, true)] {
             let backend = chinthe_core::BackendId(1);
             let outcome = Ok(std::time::Duration::ZERO);
@@ -298,7 +307,7 @@ mod tests {
                 is_repeated,
                 is_extra: false,
             };
-            sender.send(Notification::Health(HealthReport::Backend(result)));
+            sender.send(DriverNotification::Health(HealthReport::Backend(result)));
             assert_eq!(rustix::io::read(&inbox, &mut [0; 8]).is_ok(), wakes);
             assert_eq!(inbox.take_all().len(), 1);
         }
@@ -306,14 +315,18 @@ mod tests {
 
     #[test]
     fn a_signal_arrives_after_a_flood_of_reports() {
-        let (sender, inbox) = inbox_channel().unwrap();
+        let (sender, inbox) = driver_inbox_channel().unwrap();
         let service = chinthe_core::ServiceId(1);
-        let report = || sender.send(Notification::Proxy(ProxyReport::NoBackend { service }));
+        let report = || {
+            sender.send(DriverNotification::Proxy(ProxyReport::NoBackend {
+                service,
+            }))
+        };
         (0..CAPACITY).for_each(|_| report());
-        sender.send(Notification::Terminate);
+        sender.send(DriverNotification::Terminate);
         assert!(matches!(
             inbox.take_all().last(),
-            Some(Notification::Terminate)
+            Some(DriverNotification::Terminate)
         ));
         report();
         assert_eq!(inbox.take_all().len(), 1);
@@ -321,7 +334,7 @@ mod tests {
 
     #[test]
     fn an_operator_learns_that_a_request_did_not_fit() {
-        let (sender, inbox) = inbox_channel().unwrap();
+        let (sender, inbox) = driver_inbox_channel().unwrap();
         let send_request = || {
             let target = chinthe_core::OverrideTarget::Node { node: "ha1".into() };
             let request = OverrideRequest {
@@ -333,7 +346,7 @@ mod tests {
             let (answer, answered) = oneshot::channel();
             let span = tracing::Span::none();
             let operator = "unknown user over the socket".to_owned();
-            sender.send(Notification::SetOverride {
+            sender.send(DriverNotification::SetOverride {
                 request,
                 operator,
                 answer,
@@ -343,7 +356,7 @@ mod tests {
         };
         let mut first = send_request();
         for _ in 0..CAPACITY {
-            sender.send(Notification::Seed {
+            sender.send(DriverNotification::Seed {
                 name: String::new(),
                 addresses: Vec::new(),
             });
@@ -356,11 +369,11 @@ mod tests {
 
     #[test]
     fn a_full_inbox_keeps_the_latest_outcome_of_each_path_check() {
-        let (sender, inbox) = inbox_channel().unwrap();
+        let (sender, inbox) = driver_inbox_channel().unwrap();
         let checks = 2 * CAPACITY as u64;
         for outcome in [PathOutcome::Impossible, PathOutcome::Works] {
             for number in 0..checks {
-                sender.send(Notification::Health(HealthReport::Path {
+                sender.send(DriverNotification::Health(HealthReport::Path {
                     number,
                     outcome: outcome.clone(),
                 }));
@@ -368,7 +381,8 @@ mod tests {
         }
         let mut latest = BTreeMap::new();
         for notification in inbox.take_all() {
-            if let Notification::Health(HealthReport::Path { number, outcome }) = notification {
+            if let DriverNotification::Health(HealthReport::Path { number, outcome }) = notification
+            {
                 latest.insert(number, outcome);
             }
         }

@@ -24,12 +24,12 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::background::cluster_reload::ClusterReload;
-use crate::background::inbox::{InboxSender, Notification};
-use crate::background::reload::{Checks, Reloads};
-use crate::cluster::reload_messages::Requests;
-use crate::observe::observer::Observer;
+use crate::background::inbox::{DriverNotification, InboxSender};
+use crate::background::reload::{ConfigReloader, HealthCheckTrialMode};
+use crate::cluster::reload_messages::ReloadRequestsByNode;
+use crate::observe::observer::StatusObserver;
 use crate::trial::Tolerance;
-use crate::upgrade::{Requester, StartReason};
+use crate::upgrade::{NewDaemonReason, Requester};
 use chinthe_config::{Config, Endpoint};
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{Launcher, Signals};
@@ -48,7 +48,7 @@ const MAX_ADDRESSES_PER_SEED: usize = 16;
 const MAX_RELOAD_REQUESTS: usize = 8;
 
 /// The handle of the background thread. Dropping it stops the thread.
-pub(super) struct Background {
+pub(super) struct BackgroundThread {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -56,7 +56,7 @@ pub(super) struct Background {
 /// The sending end of the queue of requests to reload the configuration. The background thread
 /// handles them.
 #[derive(Clone)]
-pub(super) struct ReloadRequests(Sender<ReloadRequest>);
+pub(super) struct ReloadRequestSender(Sender<ReloadRequest>);
 
 pub(super) enum ReloadRequest {
     Node(Requester, Tolerance),
@@ -71,12 +71,12 @@ pub(super) enum ReloadRequest {
     Refused(String),
 }
 
-pub(super) fn reload_request_channel() -> (ReloadRequests, Receiver<ReloadRequest>) {
+pub(super) fn reload_request_channel() -> (ReloadRequestSender, Receiver<ReloadRequest>) {
     let (sender, requests) = channel(MAX_RELOAD_REQUESTS);
-    (ReloadRequests(sender), requests)
+    (ReloadRequestSender(sender), requests)
 }
 
-impl ReloadRequests {
+impl ReloadRequestSender {
     /// Queues a reload request. Never blocks: if the queue is full, the request is dropped together
     /// with its reply channel.
     pub(super) fn send(&self, request: ReloadRequest) {
@@ -85,25 +85,25 @@ impl ReloadRequests {
 }
 
 /// The inputs of the tasks that the background thread runs.
-pub(super) struct Tasks {
+pub(super) struct BackgroundTaskInputs {
     /// After a crash, the digest of the last working configuration files, with which the launcher
     /// has restarted this daemon.
     pub(super) restored: Option<FilesDigest>,
     pub(super) admin: admin::Listeners,
     pub(super) sources: admin::Sources,
     pub(super) exchange_events: Pin<Box<dyn Future<Output = ()> + Send>>,
-    pub(super) observer: Arc<Observer>,
+    pub(super) observer: Arc<StatusObserver>,
     /// Receives each new summary of the status, for the status line of systemd.
     pub(super) summaries: watch::Sender<Summary>,
     pub(super) seed_names: watch::Receiver<Vec<SeedName>>,
-    pub(super) reload_requests: (ReloadRequests, Receiver<ReloadRequest>),
-    pub(super) cluster_requests: watch::Receiver<Requests>,
+    pub(super) reload_requests: (ReloadRequestSender, Receiver<ReloadRequest>),
+    pub(super) cluster_requests: watch::Receiver<ReloadRequestsByNode>,
     pub(super) inbox: InboxSender,
     pub(super) launcher: Arc<Launcher>,
 }
 
-impl Background {
-    pub(super) fn start(tasks: Tasks) -> io::Result<Self> {
+impl BackgroundThread {
+    pub(super) fn start(tasks: BackgroundTaskInputs) -> io::Result<Self> {
         let (stop, stopped) = oneshot::channel();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -120,7 +120,7 @@ impl Background {
                 runtime.block_on(async move {
                     let inbox = &tasks.inbox;
                     let (request_reload, reload_requests) = tasks.reload_requests;
-                    let reloads = Reloads::new(tasks.launcher, inbox.clone());
+                    let reloads = ConfigReloader::new(tasks.launcher, inbox.clone());
                     let cluster_reload = ClusterReload::new(&reloads);
                     let all = async {
                         tokio::join!(
@@ -129,7 +129,7 @@ impl Background {
                             tasks
                                 .observer
                                 .run_problem_reporting(tasks.summaries, |values| inbox
-                                    .send(Notification::Publish(values))),
+                                    .send(DriverNotification::Publish(values))),
                             resolve_seeds(tasks.seed_names, inbox),
                             handle_reload_requests(
                                 reload_requests,
@@ -156,7 +156,7 @@ impl Background {
     }
 }
 
-impl Drop for Background {
+impl Drop for BackgroundThread {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take()
@@ -177,7 +177,7 @@ async fn serve_admin(listeners: admin::Listeners, sources: admin::Sources) {
 async fn handle_reload_requests(
     mut requests: Receiver<ReloadRequest>,
     restored: Option<FilesDigest>,
-    reloads: &Reloads,
+    reloads: &ConfigReloader,
     cluster_reload: &ClusterReload<'_>,
 ) {
     if let Some(restored) = restored {
@@ -185,7 +185,7 @@ async fn handle_reload_requests(
     }
     while let Some(request) = requests.recv().await {
         match request {
-            ReloadRequest::Refused(error) => cluster_reload.record_refusal(&error).await,
+            ReloadRequest::Refused(error) => cluster_reload.record_config_refusal(&error).await,
             ReloadRequest::Cluster {
                 requester,
                 without,
@@ -207,7 +207,7 @@ async fn handle_reload_requests(
                 reloads
                     .check_and_submit_files(
                         reloads.read_files().await,
-                        Checks::Run(tolerance),
+                        HealthCheckTrialMode::Run(tolerance),
                         requester,
                     )
                     .await;
@@ -246,7 +246,7 @@ async fn resolve_seeds(mut seed_names: watch::Receiver<Vec<SeedName>>, inbox: &I
                     |error| tracing::debug!(seed = name, %error, "can't resolve the seed's name"),
                 );
                 let addresses: Vec<SocketAddr> = found.ok()?.take(MAX_ADDRESSES_PER_SEED).collect();
-                inbox.send(Notification::Seed { name, addresses });
+                inbox.send(DriverNotification::Seed { name, addresses });
                 Some(())
             });
         }
@@ -265,7 +265,7 @@ async fn resolve_seeds(mut seed_names: watch::Receiver<Vec<SeedName>>, inbox: &I
 /// its signals to the daemon, so a signal that systemd sends to all processes arrives twice.
 async fn handle_signals(
     mut signals: Signals,
-    reload_requests: &ReloadRequests,
+    reload_requests: &ReloadRequestSender,
     inbox: &InboxSender,
 ) {
     loop {
@@ -282,12 +282,14 @@ async fn handle_signals(
                     by: "SIGUSR2".into(),
                     answer: None,
                 };
-                inbox.send(Notification::StartNewDaemon(StartReason::Replace {
-                    changed: None,
-                    requester,
-                }));
+                inbox.send(DriverNotification::StartNewDaemon(
+                    NewDaemonReason::Replace {
+                        changed: None,
+                        requester,
+                    },
+                ));
             }
-            _ => inbox.send(Notification::Terminate),
+            _ => inbox.send(DriverNotification::Terminate),
         }
     }
 }

@@ -4,37 +4,39 @@
 use std::collections::BTreeSet;
 
 use crate::setup::Node;
-use crate::setup::listeners::{self, Listener, Opened};
-use crate::setup::validation::{Before, Running, Valid, validate};
-use crate::trial::{Baseline, Forecast, Trial};
-use crate::upgrade::check_node_port_is_free;
+use crate::setup::listeners::{self, Listener, OpenedListeners};
+use crate::setup::validation::{
+    NodeStateAtValidation, RunningNodeFacts, ValidatedConfig, validate_config_files,
+};
+use crate::trial::{Baseline, ConfigTrial, ReloadForecast};
+use crate::upgrade::check_admin_node_port_is_free;
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
-use chinthe_privileged::launcher::files::Files;
+use chinthe_privileged::launcher::files::ConfigFiles;
 
 /// A new configuration that has passed the checks of a reload, and that the control loop can apply.
 #[derive(Debug)]
-pub(crate) struct Checked {
-    pub(crate) valid: Valid,
+pub(crate) struct PreparedReload {
+    pub(crate) valid: ValidatedConfig,
     /// The options that differ from the running configuration, as text for the operator.
     pub(crate) changed: Vec<String>,
-    pub(crate) method: Method,
+    pub(crate) method: ReloadMethod,
 }
 
 /// How a running node applies a new configuration: in this daemon process, or by starting a new
 /// one.
 #[derive(Debug)]
-pub(crate) enum Method {
+pub(crate) enum ReloadMethod {
     /// This daemon applies the configuration itself. The field has the listeners that the
     /// configuration adds, already opened.
-    InPlace(Opened),
+    InPlace(OpenedListeners),
     /// A new daemon process has to replace this one, because this one can't apply the changes.
     NewDaemon,
 }
 
 /// The control loop's reply at the start of a reload: the state of the running node, or the error
 /// that explains why its configuration can't change now.
-pub(crate) type Current = Result<RunningNode, ErrorReport>;
+pub(crate) type RunningNodeReply = Result<RunningNode, ErrorReport>;
 
 /// The state of the running node that a reload needs from the control loop: its configuration, its
 /// listeners, and what it serves at the moment.
@@ -46,21 +48,27 @@ pub(crate) struct RunningNode {
 }
 
 impl RunningNode {
-    pub(super) fn validate_files(&self, files: &Files) -> Result<Valid, ErrorReport> {
+    pub(super) fn validate_files(
+        &self,
+        files: &ConfigFiles,
+    ) -> Result<ValidatedConfig, ErrorReport> {
         // Keep the running identity. If the node's entry in `cluster.nodes` has changed, the
         // reload starts a new daemon, which identifies the node again.
         let identity = self.node.identity.clone();
-        Ok(validate(
+        Ok(validate_config_files(
             files,
             |_| Ok(identity),
-            Before::Running(&self.baseline.running),
+            NodeStateAtValidation::Running(&self.baseline.running),
         )?)
     }
 
     /// Runs the trial of the new configuration `valid`, and returns what it predicts for this
     /// node's services and VIPs.
-    pub(super) fn forecast_reload(&self, valid: &Valid) -> Result<Forecast, Failure> {
-        let trial = Trial {
+    pub(super) fn forecast_reload(
+        &self,
+        valid: &ValidatedConfig,
+    ) -> Result<ReloadForecast, Failure> {
+        let trial = ConfigTrial {
             config: &valid.node.config,
             running: Some(&self.node.config),
         };
@@ -69,10 +77,10 @@ impl RunningNode {
 
     pub(super) fn prepare_reload(
         &self,
-        valid: Valid,
+        valid: ValidatedConfig,
         launcher: &Launcher,
         is_trial: bool,
-    ) -> Result<Checked, ErrorReport> {
+    ) -> Result<PreparedReload, ErrorReport> {
         let running = &self.baseline.running;
         running.check_voter_change(&valid.node.config)?;
         Ok(choose_reload_method(
@@ -91,27 +99,27 @@ impl RunningNode {
 fn choose_reload_method(
     current: &Config,
     in_use: &BTreeSet<Listener>,
-    running: &Running,
-    valid: Valid,
+    running: &RunningNodeFacts,
+    valid: ValidatedConfig,
     launcher: &Launcher,
     is_trial: bool,
-) -> Result<Checked, Failure> {
+) -> Result<PreparedReload, Failure> {
     let Node {
         config, identity, ..
     } = &valid.node;
     let difference = config::difference(current, config, identity);
     if !difference.needs_restart.is_empty() {
-        return Ok(Checked {
+        return Ok(PreparedReload {
             valid,
             changed: difference.into_list(),
-            method: Method::NewDaemon,
+            method: ReloadMethod::NewDaemon,
         });
     }
-    check_node_port_is_free(&current.admin, &config.admin, identity.address)?;
+    check_admin_node_port_is_free(&current.admin, &config.admin, identity.address)?;
     let configured: BTreeSet<Listener> = listeners::configured_listeners(config).collect();
     let new = configured
         .difference(in_use)
-        .filter(|new| !(is_trial && running.loses_datagrams_to(**new)));
+        .filter(|new| !(is_trial && running.would_lose_datagrams_to(**new)));
     // Whether a listener that the reload closes has a successor on the same port, for example
     // because a service now listens at one address instead of all.
     let keeps_port = |closed: &Listener| {
@@ -126,10 +134,10 @@ fn choose_reload_method(
         // The old listener still occupies the port, and only sockets of the same user can share a
         // port. A new daemon can open the successor, because it does so before it changes its user,
         // as this daemon did for the old listener.
-        Err(_) if in_use.difference(&configured).any(keeps_port) => Method::NewDaemon,
-        opened => Method::InPlace(opened?),
+        Err(_) if in_use.difference(&configured).any(keeps_port) => ReloadMethod::NewDaemon,
+        opened => ReloadMethod::InPlace(opened?),
     };
-    Ok(Checked {
+    Ok(PreparedReload {
         valid,
         changed: difference.changed,
         method,
@@ -142,9 +150,13 @@ mod tests {
     use crate::setup::example;
     use chinthe_config::Identity;
 
-    fn check(current: &Config, config: Config, identity: Identity) -> Result<Checked, Failure> {
+    fn check(
+        current: &Config,
+        config: Config,
+        identity: Identity,
+    ) -> Result<PreparedReload, Failure> {
         let in_use = listeners::configured_listeners(current).collect();
-        let valid = Valid {
+        let valid = ValidatedConfig {
             node: Node {
                 config: config.into(),
                 identity,
@@ -161,7 +173,7 @@ mod tests {
         choose_reload_method(
             current,
             &in_use,
-            &Running::default(),
+            &RunningNodeFacts::default(),
             valid,
             &Launcher::disconnected_for_tests(),
             false,
@@ -174,8 +186,8 @@ mod tests {
             config::example().replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
         let (before, identity, _) = example::started(&two_listeners);
         let (after, ..) = example::started(&config::example());
-        let Ok(Checked {
-            method: Method::InPlace(opened),
+        let Ok(PreparedReload {
+            method: ReloadMethod::InPlace(opened),
             ..
         }) = check(&before, after, identity)
         else {
@@ -194,7 +206,7 @@ mod tests {
         ));
         let checked = check(&before, after, identity);
         assert!(
-            matches!(checked, Ok(Checked { method: Method::NewDaemon, changed, .. }) if changed == ["cluster.name myweb -> other"])
+            matches!(checked, Ok(PreparedReload { method: ReloadMethod::NewDaemon, changed, .. }) if changed == ["cluster.name myweb -> other"])
         );
     }
 }

@@ -10,21 +10,21 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::spawn_blocking;
 
-use crate::background::inbox::{InboxSender, Notification};
-use crate::background::preparation::{Current, Method, RunningNode};
-use crate::setup::errors::launcher_read_error;
-use crate::setup::validation::Valid;
-use crate::trial::{Forecast, Tolerance, judge_forecasts};
-use crate::upgrade::{Requester, StartReason};
+use crate::background::inbox::{DriverNotification, InboxSender};
+use crate::background::preparation::{ReloadMethod, RunningNode, RunningNodeReply};
+use crate::setup::errors::launcher_config_read_error;
+use crate::setup::validation::ValidatedConfig;
+use crate::trial::{ReloadForecast, Tolerance, judge_forecasts};
+use crate::upgrade::{NewDaemonReason, Requester};
 use chinthe_config::{self as config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
-use chinthe_privileged::launcher::files::{Files, FilesDigest};
+use chinthe_privileged::launcher::files::{ConfigFiles, FilesDigest};
 use chinthe_report::admin::{ReloadResult, Reloaded};
 
 /// Whether a reload tries out the new and changed health checks before it applies the
 /// configuration.
 #[derive(Clone, Copy)]
-pub(crate) enum Checks {
+pub(crate) enum HealthCheckTrialMode {
     Run(Tolerance),
     /// Don't run the health checks, because the first step of `reload --cluster` has already run
     /// them.
@@ -34,7 +34,7 @@ pub(crate) enum Checks {
 /// A stored refusal of a configuration, whose cause is too costly to test periodically: a health
 /// check has failed in the trial, or a new daemon could not start with it.
 #[derive(Clone)]
-struct Refusal {
+struct ConfigRefusal {
     /// The digest of the refused configuration.
     digest: String,
     error: String,
@@ -44,22 +44,22 @@ struct Refusal {
 /// listeners. No health checks have run for it.
 struct HostTrial {
     running: RunningNode,
-    valid: Valid,
+    valid: ValidatedConfig,
     needs_new_daemon: bool,
 }
 
 /// Reads and checks the configuration files for a reload, and passes the result to the control
 /// loop.
-pub(crate) struct Reloads {
+pub(crate) struct ConfigReloader {
     launcher: Arc<Launcher>,
     pub(super) inbox: InboxSender,
     /// Allows one reload at a time. The result of a check is valid only for the configuration that
     /// was running during the check.
     turn: Mutex<()>,
-    refusal: RefCell<Option<Refusal>>,
+    refusal: RefCell<Option<ConfigRefusal>>,
 }
 
-impl Reloads {
+impl ConfigReloader {
     pub(crate) fn new(launcher: Arc<Launcher>, inbox: InboxSender) -> Self {
         Self {
             launcher,
@@ -69,20 +69,20 @@ impl Reloads {
         }
     }
 
-    pub(crate) async fn read_files(&self) -> Result<Files, ErrorReport> {
+    pub(crate) async fn read_files(&self) -> Result<ConfigFiles, ErrorReport> {
         let launcher = Arc::clone(&self.launcher);
         let read = spawn_blocking(move || launcher.read_config_files())
             .await
             .map_err(|_| daemon_unavailable_error())?;
-        read.map_err(|error| launcher_read_error(&error).into())
+        read.map_err(|error| launcher_config_read_error(&error).into())
     }
 
     /// Checks the configuration files of a reload, and passes the result to the control loop, which
     /// applies them or reports why they are refused.
     pub(crate) async fn check_and_submit_files(
         &self,
-        files: Result<Files, ErrorReport>,
-        checks: Checks,
+        files: Result<ConfigFiles, ErrorReport>,
+        checks: HealthCheckTrialMode,
         mut requester: Requester,
     ) {
         let _turn = self.turn.lock().await;
@@ -99,14 +99,14 @@ impl Reloads {
             Ok((valid, warnings)) => {
                 requester.answer = requester
                     .answer
-                    .map(|answer| sender_adding_warnings(answer, warnings));
+                    .map(|answer| wrap_sender_to_add_warnings(answer, warnings));
                 let launcher = Arc::clone(&self.launcher);
                 run_blocking(move || current?.prepare_reload(valid, &launcher, false)).await
             }
             Err(refused) => Err(refused),
         };
         self.inbox
-            .send(Notification::Reload(checked.map(Box::new), requester));
+            .send(DriverNotification::Reload(checked.map(Box::new), requester));
     }
 
     /// Tries a reload with `files` without applying it. Returns the validated configuration, and
@@ -114,9 +114,9 @@ impl Reloads {
     /// already run the health checks, so they are skipped and the forecast is empty.
     pub(crate) async fn dry_run_reload(
         &self,
-        files: Files,
+        files: ConfigFiles,
         is_tried: bool,
-    ) -> Result<(Valid, Forecast), ErrorReport> {
+    ) -> Result<(ValidatedConfig, ReloadForecast), ErrorReport> {
         let _turn = self.turn.lock().await;
         self.refusal.take();
         let running = self
@@ -129,15 +129,15 @@ impl Reloads {
             needs_new_daemon,
         } = self.try_files_on_host(files, running).await?;
         if needs_new_daemon {
-            let result = self
-                .inbox
-                .send_request(|answer| Notification::StartNewDaemon(StartReason::Trial(answer)));
+            let result = self.inbox.send_request(|answer| {
+                DriverNotification::StartNewDaemon(NewDaemonReason::Trial(answer))
+            });
             let result = result.await.map_err(|_| daemon_unavailable_error())?;
             valid.node.digest =
                 result.inspect_err(|error| self.store_refusal(&valid.node.digest, error))?;
         }
         if is_tried {
-            return Ok((valid, Forecast::default()));
+            return Ok((valid, ReloadForecast::default()));
         }
         run_blocking(move || {
             let forecast = running.forecast_reload(&valid)?;
@@ -147,7 +147,7 @@ impl Reloads {
     }
 
     /// The digest of the configuration on disk; `None` if it is invalid.
-    pub(crate) async fn digest_of_files(&self) -> Option<String> {
+    pub(crate) async fn digest_of_config_on_disk(&self) -> Option<String> {
         let files = self.read_files().await.ok()?;
         let running = self.fetch_running_node(false).await?.ok()?;
         let digest = run_blocking(move || Ok(running.validate_files(&files)?.node.digest));
@@ -157,7 +157,7 @@ impl Reloads {
     /// Stores that the configuration with this `digest` was refused with `error`. Files with this
     /// digest are reported as invalid until the next dry run of a reload.
     pub(crate) fn store_refusal(&self, digest: &str, error: &ErrorReport) {
-        self.refusal.replace(Some(Refusal {
+        self.refusal.replace(Some(ConfigRefusal {
             digest: digest.to_owned(),
             error: error.first_message().to_owned(),
         }));
@@ -176,7 +176,7 @@ impl Reloads {
         };
         let error = match tried.await {
             Ok(HostTrial { running, valid, .. }) => {
-                let is_pending = |refusal: &Refusal| {
+                let is_pending = |refusal: &ConfigRefusal| {
                     refusal.digest == valid.node.digest && refusal.digest != running.node.digest
                 };
                 self.refusal
@@ -188,7 +188,7 @@ impl Reloads {
             Err(refused) => Some(refused.first_message().to_owned()),
         };
         let is_valid = error.is_none();
-        self.inbox.send(Notification::InvalidFiles(error));
+        self.inbox.send(DriverNotification::InvalidFiles(error));
         is_valid
     }
 
@@ -212,7 +212,7 @@ impl Reloads {
             let message = "the files differ from those of the last reload, and the restart after a crash has not applied them";
             Failure::new(message, "`chinthe reload` applies them").into()
         });
-        self.inbox.send(Notification::Reload(
+        self.inbox.send(DriverNotification::Reload(
             Err(refused),
             Requester {
                 by: "restart".into(),
@@ -223,9 +223,9 @@ impl Reloads {
 
     /// Asks the control loop for the state of the running node. `None` if the loop's inbox is full,
     /// or if the loop postpones a reload by SIGHUP (`is_signal`) because a new daemon is starting.
-    async fn fetch_running_node(&self, is_signal: bool) -> Option<Current> {
+    async fn fetch_running_node(&self, is_signal: bool) -> Option<RunningNodeReply> {
         self.inbox
-            .send_request(|answer| Notification::BeginReload { is_signal, answer })
+            .send_request(|answer| DriverNotification::BeginReload { is_signal, answer })
             .await
             .ok()
     }
@@ -234,7 +234,7 @@ impl Reloads {
     /// Runs no health checks, and applies nothing.
     async fn try_files_on_host(
         &self,
-        files: Files,
+        files: ConfigFiles,
         running: RunningNode,
     ) -> Result<HostTrial, ErrorReport> {
         let launcher = Arc::clone(&self.launcher);
@@ -244,7 +244,7 @@ impl Reloads {
             Ok(HostTrial {
                 running,
                 valid: checked.valid,
-                needs_new_daemon: matches!(checked.method, Method::NewDaemon),
+                needs_new_daemon: matches!(checked.method, ReloadMethod::NewDaemon),
             })
         })
         .await
@@ -255,14 +255,14 @@ impl Reloads {
 /// the running ones, tries out their health checks. Returns the configuration and the warnings
 /// about it, which it also logs.
 fn validate_and_try_files(
-    files: &Files,
+    files: &ConfigFiles,
     running: &RunningNode,
-    checks: Checks,
-) -> Result<(Valid, Vec<Failure>), ErrorReport> {
+    checks: HealthCheckTrialMode,
+) -> Result<(ValidatedConfig, Vec<Failure>), ErrorReport> {
     let valid = running.validate_files(files)?;
     valid.log_warnings();
     let mut warnings: Vec<_> = valid.lints.iter().map(config::Lint::with_line).collect();
-    if let Checks::Run(tolerance) = checks
+    if let HealthCheckTrialMode::Run(tolerance) = checks
         && valid.node.config != running.node.config
     {
         let forecast = running.forecast_reload(&valid)?;
@@ -284,7 +284,7 @@ async fn run_blocking<T: Send + 'static>(
 
 /// Wraps the reply channel `answer` of a reload: the returned sender adds `warnings` to a
 /// successful result, and passes the result on to `answer`.
-fn sender_adding_warnings(
+fn wrap_sender_to_add_warnings(
     answer: oneshot::Sender<ReloadResult>,
     warnings: Vec<Failure>,
 ) -> oneshot::Sender<ReloadResult> {

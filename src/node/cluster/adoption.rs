@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::setup::{Node, is_held_here};
 use chinthe_config::{Config, ErrorReport, Failure};
-use chinthe_core::{Advertising, Core, Input, ProbeMethod, Time, VipId};
+use chinthe_core::{Core, Input, MemberWithVipEntry, ProbeMethod, Time, VipId};
 use chinthe_peers::vrrp::{HIGHEST, RESIGNED, VrrpSocket};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_report::admin::{AdoptRequest, AdoptResult};
@@ -39,14 +39,14 @@ const STEP_TIME: Duration = Duration::from_millis(2500);
 const RETRY_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(crate) struct Adoption {
-    routers: BTreeMap<VipId, Router>,
+pub(crate) struct KeepalivedAdoption {
+    routers: BTreeMap<VipId, VrrpRouter>,
     request: Option<Migration>,
 }
 
 /// The VRRP virtual router of one VIP.
 #[derive(Default)]
-struct Router {
+struct VrrpRouter {
     socket: Option<VrrpSocket>,
     /// The thread that waits until the launcher, the privileged main process, has opened a new VRRP
     /// socket.
@@ -77,7 +77,7 @@ enum MigrationStep {
     Offering,
 }
 
-impl Router {
+impl VrrpRouter {
     /// Requests a raw VRRP socket from the launcher, the privileged main process, without blocking.
     /// Call it repeatedly: it returns `None` until the launcher's reply has arrived.
     fn poll_open_socket(
@@ -140,7 +140,7 @@ impl Router {
     }
 }
 
-impl Adoption {
+impl KeepalivedAdoption {
     /// Starts to move a VIP from keepalived to this node (`chinthe adopt`), or back (`--undo`). The
     /// result or a refusal goes to `answer`. Returns the inputs for the core.
     pub(crate) fn start_migration(
@@ -196,7 +196,7 @@ impl Adoption {
     ) -> Result<Vec<VipId>, ErrorReport> {
         let name = &request.vip;
         let Some(vip) = config.vips.iter().find(|vip| vip.name == *name) else {
-            return refusal(
+            return refuse_adopt_request(
                 &format!("there is no VIP `{name}`"),
                 "`chinthe status` lists the VIPs",
             );
@@ -204,25 +204,25 @@ impl Adoption {
         let id = vip_id(name);
         if vip.vrrp.is_none() {
             let hint = "`chinthe import` writes this line as a comment: remove its `#`, then `chinthe reload`";
-            return refusal(&format!("`{name}` has no `vrrp`"), hint);
+            return refuse_adopt_request(&format!("`{name}` has no `vrrp`"), hint);
         }
         if vip.probe == ProbeMethod::Timeout {
             let hint = "this node can't see whether keepalived has the address: stop one program, then start the other";
-            return refusal(&format!("`{name}` has `probe = \"none\"`"), hint);
+            return refuse_adopt_request(&format!("`{name}` has `probe = \"none\"`"), hint);
         }
         if self.request.is_some() {
-            return refusal(
+            return refuse_adopt_request(
                 "another `chinthe adopt` is running",
                 "try again in a few seconds",
             );
         }
-        if let Some(Router {
+        if let Some(VrrpRouter {
             socket: None,
             failure: Some((_, error)),
             ..
         }) = self.routers.get(&id)
         {
-            return refusal(
+            return refuse_adopt_request(
                 &format!("can't send VRRP advertisements: {error}"),
                 "see `chinthe doctor`",
             );
@@ -232,28 +232,28 @@ impl Adoption {
             .values()
             .any(|router| router.opening.is_some() && router.failure.is_none())
         {
-            return refusal(
+            return refuse_adopt_request(
                 "the socket for VRRP is not open yet",
                 "try again in a few seconds",
             );
         }
         if core.ineligibility(id).is_some() {
-            return refusal(
+            return refuse_adopt_request(
                 &format!("this node can't hold `{name}`"),
                 &format!("`chinthe explain {name}` shows why"),
             );
         }
         if request.undo && !is_held_here(core, id) {
-            return refusal(
+            return refuse_adopt_request(
                 &format!("this node does not hold `{name}`"),
                 "run the command on the holder",
             );
         }
         if request.undo
-            && let Some(Advertising { member: other, .. }) =
+            && let Some(MemberWithVipEntry { member: other, .. }) =
                 core.members().candidates(id, now).next()
         {
-            return refusal(
+            return refuse_adopt_request(
                 &format!("`{}` would take `{name}` again", other.name()),
                 "first stop or drain all other chinthe nodes",
             );
@@ -266,7 +266,12 @@ impl Adoption {
     }
 
     /// Opens and closes VRRP sockets as the configuration requires.
-    pub(crate) fn update_sockets(&mut self, node: &Node, launcher: &Arc<Launcher>, now: Time) {
+    pub(crate) fn open_and_close_vrrp_sockets(
+        &mut self,
+        node: &Node,
+        launcher: &Arc<Launcher>,
+        now: Time,
+    ) {
         let mut before = std::mem::take(&mut self.routers);
         for vip in &node.config.vips {
             let Some(vrrp) = &vip.vrrp else { continue };
@@ -376,7 +381,7 @@ impl Adoption {
             ..
         } = request;
         self.vrrp_routers_of(vips)
-            .for_each(Router::receive_advertisements);
+            .for_each(VrrpRouter::receive_advertisements);
         let is_answered = self
             .vrrp_routers_of(vips)
             .all(|router| router.received == Some(Ok(())));
@@ -405,7 +410,10 @@ impl Adoption {
                 )));
             }
             MigrationStep::Offering
-                if held == 0 && vips.iter().all(|vip| core.is_address_answered(*vip)) =>
+                if held == 0
+                    && vips
+                        .iter()
+                        .all(|vip| core.is_address_answered_by_other_host(*vip)) =>
             {
                 return Some(Ok(format!(
                     "keepalived holds `{name}`; you can stop chinthe now"
@@ -417,7 +425,7 @@ impl Adoption {
                 *ends_at = now + STEP_TIME;
             }
             MigrationStep::Acquiring => {
-                return Some(refusal(
+                return Some(refuse_adopt_request(
                     &format!("this node could not acquire `{name}`"),
                     "see its log",
                 ));
@@ -428,20 +436,23 @@ impl Adoption {
                     .find_map(|router| router.received?.err());
                 let reason = reason.unwrap_or("it does not react to this node's advertisements");
                 let hint = "compare `vrrp` with keepalived.conf, and allow IP protocol 112 between the nodes";
-                return Some(refusal(
+                return Some(refuse_adopt_request(
                     &format!("keepalived keeps `{name}`: {reason}"),
                     hint,
                 ));
             }
             MigrationStep::Offering => {
                 let hint = "start keepalived on another node, and wait until its state is BACKUP";
-                return Some(refusal(&format!("keepalived has not taken `{name}`"), hint));
+                return Some(refuse_adopt_request(
+                    &format!("keepalived has not taken `{name}`"),
+                    hint,
+                ));
             }
         }
         None
     }
 
-    fn vrrp_routers_of(&mut self, vips: &[VipId]) -> impl Iterator<Item = &mut Router> {
+    fn vrrp_routers_of(&mut self, vips: &[VipId]) -> impl Iterator<Item = &mut VrrpRouter> {
         self.routers
             .iter_mut()
             .filter(|(vip, _)| vips.contains(vip))
@@ -449,6 +460,6 @@ impl Adoption {
     }
 }
 
-fn refusal<T>(message: &str, hint: &str) -> Result<T, ErrorReport> {
+fn refuse_adopt_request<T>(message: &str, hint: &str) -> Result<T, ErrorReport> {
     Err(Failure::new(message, hint).into())
 }

@@ -26,7 +26,7 @@ pub(crate) const STEP: SignedDuration = SignedDuration::from_millis(100);
 pub(crate) struct ClockOffsets(BTreeMap<MemberId, VecDeque<SignedDuration>>);
 
 /// Writes the current time of this node's wall clock into an advertisement.
-pub(crate) fn set_wall_clock(advertisement: &mut Advertisement) {
+pub(crate) fn stamp_with_wall_clock(advertisement: &mut Advertisement) {
     let microseconds = u64::try_from(Timestamp::now().as_microsecond()).unwrap_or_default();
     advertisement.wall_clock = microseconds / 1000;
     advertisement.wall_clock_microseconds = (microseconds % 1000) as u16;

@@ -20,16 +20,16 @@ const INTERVAL: Duration = Duration::from_millis(900);
 
 /// A node's connection counts by the id of a service or backend, as (open now, total since the
 /// start). The id of a VIP stands for the connections at its `local_ports`.
-pub(crate) type Connections = BTreeMap<u64, (u64, u64)>;
+pub(crate) type ConnectionCounts = BTreeMap<u64, (u64, u64)>;
 
 /// This node's connection counts, as gossip keys and values.
 #[derive(Debug, Default)]
-pub(crate) struct OwnConnections {
+pub(crate) struct OwnConnectionCounts {
     values: Vec<(String, String)>,
     due_at: Time,
 }
 
-impl OwnConnections {
+impl OwnConnectionCounts {
     /// This node's connection counts as gossip keys and values, recomputed once per `INTERVAL`. The
     /// counts are spread over a fixed number of keys. Unused keys get an empty value, and counts
     /// that don't fit are left out.
@@ -67,7 +67,7 @@ impl OwnConnections {
 }
 
 /// Parses the connection counts that another node has published, from its gossip values.
-pub(crate) fn parse_connection_counts(values: &BTreeMap<String, String>) -> Connections {
+pub(crate) fn parse_connection_counts(values: &BTreeMap<String, String>) -> ConnectionCounts {
     let entries = parse_numbered_values::<Vec<(u64, u64, u64)>>(values, KEY).flatten();
     entries
         .map(|(id, open, total)| (id, (open, total)))
@@ -76,9 +76,9 @@ pub(crate) fn parse_connection_counts(values: &BTreeMap<String, String>) -> Conn
 
 /// Adds up the connection counts of several nodes, for each service, backend and VIP.
 pub(crate) fn sum_connection_counts<'a>(
-    nodes: impl Iterator<Item = &'a Connections>,
-) -> Connections {
-    let mut sums = Connections::new();
+    nodes: impl Iterator<Item = &'a ConnectionCounts>,
+) -> ConnectionCounts {
+    let mut sums = ConnectionCounts::new();
     for (id, (open, total)) in nodes.flatten() {
         let sum = sums.entry(*id).or_default();
         *sum = (sum.0.saturating_add(*open), sum.1.saturating_add(*total));
@@ -101,7 +101,7 @@ mod tests {
             counted.active = u64::from(id == 4999);
         }
         let values =
-            OwnConnections::default().gossip_values(&counters, &BTreeMap::new(), Time::ZERO);
+            OwnConnectionCounts::default().gossip_values(&counters, &BTreeMap::new(), Time::ZERO);
         let parsed = parse_connection_counts(&values.into_iter().collect());
         assert_eq!([parsed[&0], parsed[&4999]], [(0, 7), (1, 7)]);
     }
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn the_connections_of_many_backends_fit_into_gossip_and_change_once_a_second() {
         let mut counters = Counters::default();
-        let mut own = OwnConnections::default();
+        let mut own = OwnConnectionCounts::default();
         for id in 0..300 {
             counters
                 .backends

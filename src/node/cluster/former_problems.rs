@@ -10,7 +10,7 @@ use chinthe_report::status::{BackendName, Excerpt, Problem};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum FormerProblem {
+pub(super) enum LegacyProblem {
     ServiceSilent {
         service: String,
     },
@@ -25,7 +25,7 @@ pub(super) enum FormerProblem {
     },
 }
 
-impl FormerProblem {
+impl LegacyProblem {
     /// Converts a problem to the form in which version 0.6.0 sends it by gossip. `None` if the
     /// problem has the same kind in that version, and needs no conversion.
     pub(super) fn from_current_problem(problem: &Problem) -> Option<Self> {
@@ -60,20 +60,20 @@ impl FormerProblem {
     }
 }
 
-impl From<FormerProblem> for Problem {
-    fn from(former: FormerProblem) -> Self {
+impl From<LegacyProblem> for Problem {
+    fn from(former: LegacyProblem) -> Self {
         match former {
-            FormerProblem::ServiceSilent { service } => Self::ServiceWithoutBackend {
+            LegacyProblem::ServiceSilent { service } => Self::ServiceWithoutBackend {
                 service,
                 backends: Excerpt::default(),
                 is_silent: true,
             },
-            FormerProblem::BackendSilent { backend, only_at } => Self::BackendRefuses {
+            LegacyProblem::BackendSilent { backend, only_at } => Self::BackendRefuses {
                 backend,
                 only_at,
                 is_silent: true,
             },
-            FormerProblem::BackendAddressDown {
+            LegacyProblem::BackendAddressDown {
                 backend,
                 address,
                 failure,

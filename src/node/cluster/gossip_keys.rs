@@ -32,13 +32,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use strum::VariantArray;
 
-use crate::cluster::former_problems::FormerProblem;
-use crate::cluster::reload_messages::{Answer, StepRequest};
+use crate::cluster::former_problems::LegacyProblem;
+use crate::cluster::reload_messages::{ReloadStepAnswer, ReloadStepRequest};
 use crate::setup::Node;
 use chinthe_config::{Config, MAX_NODES, is_name};
 use chinthe_core::{
     CheckId, CheckResult, Core, Member, MemberGossip, MemberId, NodeRecord, Override, OverrideKind,
-    OverrideTarget, OverrideValue, Overrides, Service, Stamp, Time, Verdict,
+    OverrideStamp, OverrideTarget, OverrideValue, Overrides, Service, Time, Verdict,
 };
 use chinthe_peers::gossip::STATE;
 use chinthe_report::admin::{parse_backend, parse_node, parse_vip, target_text};
@@ -82,7 +82,7 @@ const LATEST_STAMP: u64 = 253_402_300_799_999;
 
 /// The current time on this node's clocks, and the offsets of the other members' wall clocks.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Clocks<'a> {
+pub(crate) struct ClusterClocks<'a> {
     /// This node's wall clock, in milliseconds since the epoch.
     pub(crate) wall: u64,
     /// This node's monotonic clock.
@@ -170,7 +170,7 @@ pub(crate) fn own_gossip_values(
 /// The numbers are reused, because the other nodes read only a limited number of keys. An override
 /// keeps its number, so that gossip sends only the one that has changed.
 #[derive(Default)]
-pub(crate) struct OverrideSlots(BTreeMap<(Stamp, OverrideTarget, OverrideKind), usize>);
+pub(crate) struct OverrideSlots(BTreeMap<(OverrideStamp, OverrideTarget, OverrideKind), usize>);
 
 impl OverrideSlots {
     /// Assigns a gossip key to each new override, and returns these keys with their values. The
@@ -198,22 +198,24 @@ impl OverrideSlots {
 }
 
 /// The gossip key and value for the time of the cluster's start, in milliseconds since the epoch.
-pub(crate) fn cluster_start_value(started: u64) -> (String, String) {
+pub(crate) fn cluster_start_time_gossip_value(started: u64) -> (String, String) {
     (CLUSTER_START.into(), to_ascii_json(&started))
 }
 
-/// The time of the cluster's start that another node has published with [`cluster_start_value`].
-pub(crate) fn parse_cluster_start(values: &BTreeMap<String, String>) -> Option<u64> {
+/// The time of the cluster's start that another node has published with
+/// [`cluster_start_time_gossip_value`].
+pub(crate) fn parse_cluster_start_time(values: &BTreeMap<String, String>) -> Option<u64> {
     parse_json_value(values, CLUSTER_START)
 }
 
 /// The gossip key and value for this node's `fingerprint`, a hash that identifies the set of events
 /// that it has stored.
-pub(crate) fn events_fingerprint_value(fingerprint: u64) -> (String, String) {
+pub(crate) fn events_fingerprint_gossip_value(fingerprint: u64) -> (String, String) {
     (EVENTS.into(), to_ascii_json(&fingerprint))
 }
 
-/// The hash of its stored events that another node has published with [`events_fingerprint_value`].
+/// The hash of its stored events that another node has published with
+/// [`events_fingerprint_gossip_value`].
 /// `None` if that node doesn't exchange events.
 pub(crate) fn parse_events_fingerprint(values: &BTreeMap<String, String>) -> Option<u64> {
     parse_json_value(values, EVENTS)
@@ -277,7 +279,7 @@ pub(crate) fn problem_gossip_values(
         other => other,
     });
     let sent = shortened.map(
-        |problem| match FormerProblem::from_current_problem(&problem) {
+        |problem| match LegacyProblem::from_current_problem(&problem) {
             Some(former) => serde_json::json!(former),
             None => serde_json::json!(problem),
         },
@@ -304,13 +306,13 @@ pub(crate) fn parse_problems(values: &BTreeMap<String, String>) -> Vec<Problem> 
                 .next()
         };
         parse_json_value(values, &key)
-            .or_else(|| parse_json_value::<FormerProblem>(values, &key).map(Problem::from))
+            .or_else(|| parse_json_value::<LegacyProblem>(values, &key).map(Problem::from))
             .or_else(|| kind().map(Problem::Other))
     };
     (0..MAX_PROBLEMS).filter_map(in_slot).collect()
 }
 
-pub(crate) fn reload_request_value(request: Option<StepRequest>) -> (String, String) {
+pub(crate) fn reload_request_gossip_value(request: Option<ReloadStepRequest>) -> (String, String) {
     (
         RELOAD.to_owned(),
         request.as_ref().map(to_ascii_json).unwrap_or_default(),
@@ -319,7 +321,7 @@ pub(crate) fn reload_request_value(request: Option<StepRequest>) -> (String, Str
 
 /// The gossip value with the nodes that the next reload request leaves out (`--without`). It
 /// arrives before that request, because gossip delivers a node's values in order.
-pub(crate) fn left_out_nodes_value(names: &[String]) -> (String, String) {
+pub(crate) fn reload_excluded_nodes_gossip_value(names: &[String]) -> (String, String) {
     let value = if names.is_empty() {
         String::new()
     } else {
@@ -332,7 +334,7 @@ pub(crate) fn left_out_nodes_value(names: &[String]) -> (String, String) {
 pub(crate) fn parse_reload_request(
     values: &BTreeMap<String, String>,
     node: &str,
-) -> Option<StepRequest> {
+) -> Option<ReloadStepRequest> {
     let left_out: Vec<String> = parse_json_value(values, LEFT_OUT).unwrap_or_default();
     if left_out.iter().all(|name| name != node) {
         parse_json_value(values, RELOAD)
@@ -343,7 +345,9 @@ pub(crate) fn parse_reload_request(
 
 /// The gossip keys and values of this node's answers to reload requests, by the name of the node that
 /// has asked. A long error is truncated.
-pub(crate) fn reload_answer_values(mut answers: BTreeMap<String, Answer>) -> Vec<(String, String)> {
+pub(crate) fn reload_answer_gossip_values(
+    mut answers: BTreeMap<String, ReloadStepAnswer>,
+) -> Vec<(String, String)> {
     for answer in answers.values_mut() {
         if let Err(error) = &mut answer.outcome {
             *error = truncate_error(error);
@@ -358,8 +362,11 @@ pub(crate) fn reload_answer_values(mut answers: BTreeMap<String, Answer>) -> Vec
     encode_numbered_values(RELOAD_ANSWER, MAX_NODES, answers).collect()
 }
 
-pub(crate) fn parse_reload_answer(values: &BTreeMap<String, String>, node: &str) -> Option<Answer> {
-    let mut answers = parse_numbered_values::<(String, Answer)>(values, RELOAD_ANSWER);
+pub(crate) fn parse_reload_answer(
+    values: &BTreeMap<String, String>,
+    node: &str,
+) -> Option<ReloadStepAnswer> {
+    let mut answers = parse_numbered_values::<(String, ReloadStepAnswer)>(values, RELOAD_ANSWER);
     answers
         .find(|(name, _)| name == node)
         .map(|(_, answer)| answer)
@@ -432,7 +439,7 @@ fn parse_verdict_letters(
 /// on. Their expiry times are converted to this node's monotonic clock.
 pub(crate) fn parse_overrides(
     values: &BTreeMap<String, String>,
-    clocks: Clocks<'_>,
+    clocks: ClusterClocks<'_>,
 ) -> impl Iterator<Item = (OverrideTarget, Override)> {
     let valid = parse_numbered_values(values, OVERRIDE)
         .filter(|(target, entry)| is_valid_override(target, entry));
@@ -468,7 +475,7 @@ pub fn fuzz_gossip_values(text: &str, config: &Config) {
     let values = pairs
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .collect();
-    let clocks = Clocks {
+    let clocks = ClusterClocks {
         wall: 1_000_000_000_000,
         now: Time::ZERO,
         ahead: &BTreeMap::new(),
@@ -516,7 +523,7 @@ pub(crate) fn parse_member_gossip(values: &BTreeMap<String, String>) -> MemberGo
     }
 }
 
-pub(crate) fn secret_ids_value(ids: &[u32]) -> (String, String) {
+pub(crate) fn secret_ids_gossip_value(ids: &[u32]) -> (String, String) {
     (SECRETS.into(), to_ascii_json(&ids))
 }
 
@@ -530,10 +537,10 @@ mod tests {
     use std::sync::LazyLock;
 
     use super::*;
-    use chinthe_core::{AdminState, Stamp};
+    use chinthe_core::{AdminState, OverrideStamp};
     use proptest::prelude::*;
 
-    const CLOCKS: Clocks<'static> = Clocks {
+    const CLOCKS: ClusterClocks<'static> = ClusterClocks {
         wall: 1_000_000_000_000,
         now: Time::from_nanos(5_000_000_000),
         ahead: &BTreeMap::new(),
@@ -543,12 +550,15 @@ mod tests {
         to_ascii_json(&(target, entry))
     }
 
-    fn parse_override(value: &str, clocks: Clocks<'_>) -> Option<(OverrideTarget, Override)> {
+    fn parse_override(
+        value: &str,
+        clocks: ClusterClocks<'_>,
+    ) -> Option<(OverrideTarget, Override)> {
         parse_overrides(&[(format!("{OVERRIDE}0"), value.to_owned())].into(), clocks).next()
     }
 
     fn entry(setting: OverrideValue, expires: Option<u64>) -> Override {
-        let stamp = Stamp {
+        let stamp = OverrideStamp {
             milliseconds: CLOCKS.wall - 5,
             writer: MemberId(0xabc),
         };
@@ -608,7 +618,7 @@ mod tests {
         let value = override_value(&OverrideTarget::Node { node: "ha1".into() }, &drain);
         for ahead in [-3_600_000, 3_600_000] {
             let wall = CLOCKS.wall.saturating_add_signed(-ahead);
-            let clocks = Clocks {
+            let clocks = ClusterClocks {
                 wall,
                 ahead: &[(drain.stamp.writer, ahead)].into(),
                 ..CLOCKS
@@ -622,7 +632,7 @@ mod tests {
     fn an_override_that_has_expired_before_it_arrives_ends_at_once() {
         let drain = entry(OverrideValue::State(AdminState::Drain), Some(CLOCKS.wall));
         let value = override_value(&OverrideTarget::Node { node: "ha1".into() }, &drain);
-        let later = Clocks {
+        let later = ClusterClocks {
             wall: CLOCKS.wall + 60_000,
             ..CLOCKS
         };
@@ -682,21 +692,21 @@ mod tests {
 
     #[test]
     fn a_long_answer_to_a_reload_request_fits_into_a_value() {
-        let request = StepRequest {
+        let request = ReloadStepRequest {
             id: u64::MAX,
             step: crate::cluster::reload_messages::ReloadStep::Check,
             is_tried: false,
         };
-        let answer = Answer {
+        let answer = ReloadStepAnswer {
             request,
             outcome: Err(format!("é\n{}", "\"".repeat(900))),
             secret_ids: Vec::new(),
             admin_listeners: None,
-            forecast: crate::cluster::reload_messages::Forecast::default(),
+            forecast: crate::cluster::reload_messages::ReloadForecast::default(),
         };
         let values = BTreeMap::from([
-            reload_request_value(Some(request)),
-            reload_answer_values([("ha1".to_owned(), answer)].into()).remove(0),
+            reload_request_gossip_value(Some(request)),
+            reload_answer_gossip_values([("ha1".to_owned(), answer)].into()).remove(0),
         ]);
         assert!(
             values
@@ -710,7 +720,7 @@ mod tests {
         );
         assert_eq!(parse_reload_answer(&values, "ha2"), None);
         assert_eq!(
-            parse_reload_request(&[reload_request_value(None)].into(), "ha1"),
+            parse_reload_request(&[reload_request_gossip_value(None)].into(), "ha1"),
             None
         );
     }

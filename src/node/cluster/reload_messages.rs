@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use chinthe_config::{Config, Failure};
-use chinthe_core::{NamedNode, Outlook};
+use chinthe_core::{NamedNode, ReloadOutlook};
 
 /// One step of a cluster reload, which the operator's node requests from all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StepRequest {
+pub(crate) struct ReloadStepRequest {
     /// A random number that identifies the reload. Its check step and its apply step have the same
     /// id.
     pub(crate) id: u64,
@@ -27,15 +27,15 @@ pub(crate) enum ReloadStep {
 }
 
 /// The current reload request of each other node, by the node's name.
-pub(crate) type Requests = BTreeMap<String, StepRequest>;
+pub(crate) type ReloadRequestsByNode = BTreeMap<String, ReloadStepRequest>;
 
 /// The digest of the configuration that a node has checked or applied, or its first error.
-pub(crate) type Outcome = Result<String, String>;
+pub(crate) type ReloadStepOutcome = Result<String, String>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Answer {
-    pub(crate) request: StepRequest,
-    pub(crate) outcome: Outcome,
+pub(crate) struct ReloadStepAnswer {
+    pub(crate) request: ReloadStepRequest,
+    pub(crate) outcome: ReloadStepOutcome,
     /// The digest of `admin.listen` and `admin.socket` in the checked file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) admin_listeners: Option<String>,
@@ -44,15 +44,15 @@ pub(crate) struct Answer {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) secret_ids: Vec<u32>,
     #[serde(default)]
-    pub(crate) forecast: Forecast,
+    pub(crate) forecast: ReloadForecast,
 }
 
 /// What a new configuration file would do to the services and VIPs of one node, as predicted by a
 /// trial (a dry run of its checks).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Forecast {
+pub struct ReloadForecast {
     /// Whether the node would serve each service and then each VIP with the new file, in the order
-    /// of their ids. Each has one letter, that of an [`Outlook`]. Empty on a witness.
+    /// of their ids. Each has one letter, that of a [`ReloadOutlook`]. Empty on a witness.
     pub(crate) outlooks: String,
     /// The errors and warnings that the trial has found, the most serious first.
     pub(crate) findings: Vec<Finding>,
@@ -70,9 +70,9 @@ pub(crate) struct Finding {
     pub(crate) failure: Failure,
 }
 
-impl Forecast {
-    pub(crate) fn outlook_at(&self, subject: usize) -> Option<Outlook> {
-        Outlook::from_repr(*self.outlooks.as_bytes().get(subject)?)
+impl ReloadForecast {
+    pub(crate) fn outlook_of_service_or_vip(&self, subject: usize) -> Option<ReloadOutlook> {
+        ReloadOutlook::from_repr(*self.outlooks.as_bytes().get(subject)?)
     }
 }
 
@@ -102,22 +102,22 @@ impl ExpectedNode {
 
 /// The members of the cluster and their answers, as the node that runs a cluster reload sees them.
 #[derive(Debug)]
-pub(crate) struct View {
+pub(crate) struct ClusterReloadView {
     /// The value of `cluster.name` in the running configuration.
     pub(crate) cluster: String,
     /// The digest of this node's running configuration.
     pub(crate) digest: String,
     /// The other nodes that belong to the cluster, whether they run or not, by name.
-    pub(crate) members: BTreeMap<String, Member>,
+    pub(crate) members: BTreeMap<String, ReloadParticipant>,
     /// The node names that an operator's command can refer to: those in `[cluster.nodes]` and those
     /// that this node has a record of, also of stopped nodes. A name can occur twice.
     pub(crate) names: Vec<String>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Member {
+pub(crate) struct ReloadParticipant {
     pub(crate) node: ExpectedNode,
     /// The member's answer to this node's latest request in a cluster reload. `None` if it has
     /// published none.
-    pub(crate) answer: Option<Answer>,
+    pub(crate) answer: Option<ReloadStepAnswer>,
 }

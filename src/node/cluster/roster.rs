@@ -7,12 +7,12 @@ use std::net::{IpAddr, SocketAddr};
 use crate::cluster::reload_messages::ExpectedNode;
 use crate::setup::Node;
 use chinthe_config::{Failure, did_you_mean};
-use chinthe_core::{Named, NamedNode, Roster};
+use chinthe_core::{ConfiguredNode, NamedNode, Roster};
 use chinthe_report::status::Peer;
 use chinthe_wire::member_id;
 
 /// The name and address with which the status shows an entry of `[cluster.nodes]` or `seeds`.
-pub(crate) fn peer_from_config_entry(named: &Named) -> Peer {
+pub(crate) fn peer_from_config_entry(named: &ConfiguredNode) -> Peer {
     match &named.node {
         NamedNode::SeedAddress(address) => unnamed_peer(*address),
         NamedNode::Listed { name, .. } | NamedNode::SeedName(name) => Peer {
@@ -85,10 +85,10 @@ pub(crate) fn own_admin_address(node: &Node) -> Option<SocketAddr> {
         .node_port
         .as_ref()
         .map(|listener| SocketAddr::new(address, listener.port));
-    reachable_address(on_node.or(admin.listen)?, address)
+    listen_address_reachable_by_peers(on_node.or(admin.listen)?, address)
 }
 
-fn reachable_address(listen: SocketAddr, node: IpAddr) -> Option<SocketAddr> {
+fn listen_address_reachable_by_peers(listen: SocketAddr, node: IpAddr) -> Option<SocketAddr> {
     let ip = if listen.ip().is_unspecified() {
         node
     } else {
@@ -150,7 +150,8 @@ mod tests {
             ("192.0.2.9:1", "192.0.2.1", "192.0.2.9:1"),
             ("0.0.0.0:1", "127.0.0.1", ""),
         ] {
-            let address = reachable_address(listen.parse().unwrap(), node.parse().unwrap());
+            let address =
+                listen_address_reachable_by_peers(listen.parse().unwrap(), node.parse().unwrap());
             assert_eq!(address, expected.parse().ok(), "{listen}");
         }
     }

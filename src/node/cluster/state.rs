@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::cluster::connections::{self, Connections};
-use crate::cluster::gossip_keys::{self, Clocks};
-use crate::cluster::reload_messages::{Member, Requests, View};
+use crate::cluster::connections::{self, ConnectionCounts};
+use crate::cluster::gossip_keys::{self, ClusterClocks};
+use crate::cluster::reload_messages::{ClusterReloadView, ReloadParticipant, ReloadRequestsByNode};
 use crate::cluster::roster;
 use crate::setup::Node;
 use chinthe_core::{CheckId, CheckResult, Core, Input, MemberId, Time, Verdict};
@@ -53,9 +53,9 @@ pub(crate) type CheckResults = BTreeMap<MemberId, BTreeMap<CheckId, CheckResult>
 /// The work for the control loop that results from new gossip values: inputs for the core, and
 /// other nodes' requests in a cluster reload.
 #[derive(Debug, Default)]
-pub(crate) struct Changes {
+pub(crate) struct GossipChanges {
     pub(crate) inputs: Vec<Input>,
-    pub(crate) reload_requests: Requests,
+    pub(crate) reload_requests: ReloadRequestsByNode,
 }
 
 impl ClusterState {
@@ -70,7 +70,7 @@ impl ClusterState {
 
     /// Stores what the other members have published by gossip, such as health verdicts and operator
     /// overrides.
-    pub(crate) fn set_directory(&mut self, directory: Directory) {
+    pub(crate) fn set_gossip_directory(&mut self, directory: Directory) {
         self.directory = Arc::new(directory);
     }
 
@@ -88,12 +88,12 @@ impl ClusterState {
         &mut self,
         node: &Node,
         is_present: impl Fn(MemberId) -> bool,
-        clocks: Clocks<'_>,
-    ) -> Changes {
+        clocks: ClusterClocks<'_>,
+    ) -> GossipChanges {
         let Node { config, digest, .. } = node;
         let directory = Arc::clone(&self.directory);
         let before = std::mem::replace(&mut self.evaluated, Arc::clone(&directory));
-        let mut changes = Changes::default();
+        let mut changes = GossipChanges::default();
         let mut others = MemberValues::default();
         for (name, entry) in &directory.members {
             let member = member_id(name);
@@ -104,7 +104,7 @@ impl ClusterState {
             changes
                 .inputs
                 .extend(overrides.map(|(target, entry)| Input::Override { target, entry }));
-            if let Some(started) = gossip_keys::parse_cluster_start(&entry.values) {
+            if let Some(started) = gossip_keys::parse_cluster_start_time(&entry.values) {
                 self.started = self.started.min(started);
             }
             if entry.has_left() {
@@ -199,7 +199,7 @@ impl ClusterState {
 
     /// Collects what this node needs to coordinate a reload of the whole cluster: the other nodes,
     /// each with its answer to this node's request.
-    pub(crate) fn cluster_reload_view(&self, core: &Core, node: &Node) -> View {
+    pub(crate) fn cluster_reload_view(&self, core: &Core, node: &Node) -> ClusterReloadView {
         let roster = core.roster();
         let members = roster::expected_nodes(roster)
             .into_iter()
@@ -210,13 +210,13 @@ impl ClusterState {
                 });
                 (
                     name,
-                    Member {
+                    ReloadParticipant {
                         node: expected,
                         answer,
                     },
                 )
             });
-        View {
+        ClusterReloadView {
             cluster: node.config.cluster.name.clone(),
             digest: node.digest.clone(),
             members: members.collect(),
@@ -229,7 +229,7 @@ impl ClusterState {
         &self,
         core: &'a Core,
         now: Time,
-    ) -> BTreeMap<&'a str, Connections> {
+    ) -> BTreeMap<&'a str, ConnectionCounts> {
         let published = core
             .members()
             .alive_or_suspect(now)
@@ -272,7 +272,7 @@ mod tests {
     use crate::setup::example;
 
     const DIGEST: &str = "0123456789abcdef";
-    const CLOCKS: Clocks<'static> = Clocks {
+    const CLOCKS: ClusterClocks<'static> = ClusterClocks {
         wall: 1_000_000_000_000,
         now: Time::ZERO,
         ahead: &BTreeMap::new(),
@@ -308,7 +308,7 @@ mod tests {
             .collect();
         let mut state = ClusterState::default();
         for (second, expected) in [(stored[1], 2), (stored[1], 0), (stored[2], 1)] {
-            state.set_directory(directory(&[("adm/0", stored[0]), ("adm/1", second)]));
+            state.set_gossip_directory(directory(&[("adm/0", stored[0]), ("adm/1", second)]));
             assert_eq!(
                 state.evaluate_gossip(&node, |_| false, CLOCKS).inputs.len(),
                 expected
@@ -341,7 +341,7 @@ mod tests {
             }
         };
         let values = [(key.as_str(), up.as_str())];
-        state.set_directory(directory(&values));
+        state.set_gossip_directory(directory(&values));
         let evaluate = |state: &mut ClusterState, digest: &str| {
             let node = Node {
                 digest: digest.into(),

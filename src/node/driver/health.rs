@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use crate::observe::Reporter;
 use crate::setup::Node;
 use chinthe_config::{self as config, Config, Transport};
-use chinthe_core::notify::{Repetition, Schedule};
+use chinthe_core::notify::{NotifyRepetition, NotifySchedule};
 use chinthe_core::{
     AdminState, BackendId, CheckFailure, CheckId, CommandFailure, Core, Input, Service, Transition,
     Verdict, VipId, VipInstance,
@@ -23,20 +23,20 @@ use chinthe_report::telemetry::Event;
 
 /// The control loop's handle for the `health` thread, which runs the health checks and the `notify`
 /// commands.
-pub(crate) struct Health {
+pub(crate) struct HealthThread {
     pub(super) checks: HealthChecks,
-    pub(super) notify: Schedule,
+    pub(super) notify: NotifySchedule,
     /// The VIPs whose `notify` command has failed for their latest change of state, each with the
     /// failure.
     notify_failures: BTreeMap<VipId, NotifyFailure>,
 }
 
-impl Health {
+impl HealthThread {
     pub(crate) fn new(checks: HealthChecks, config: &Config) -> Self {
         checks.replace(&config.services, &config.checks);
         Self {
             checks,
-            notify: Schedule::default(),
+            notify: NotifySchedule::default(),
             notify_failures: BTreeMap::new(),
         }
     }
@@ -58,7 +58,7 @@ impl Health {
 
     /// If `report` says that a UDP backend has refused a client's datagram, passes that on to the
     /// backend's health check.
-    pub(super) fn record_closed_port(&self, report: ProxyReport, config: &Config) {
+    pub(super) fn forward_udp_refusal_to_health_check(&self, report: ProxyReport, config: &Config) {
         let udp = config
             .services
             .iter()
@@ -91,7 +91,7 @@ impl Health {
     /// Runs `notify` commands again when a repetition is due. After a failure only the failed
     /// commands run.
     pub(super) fn repeat_due_notify_commands(&mut self, core: &Core, node: &Node) {
-        for Repetition {
+        for NotifyRepetition {
             transition,
             is_after_failure,
         } in self.notify.take_due_repetitions(core, clock::now())
@@ -122,7 +122,7 @@ impl Health {
 
     /// Passes to the health checker which addresses of the backend `id` are considered down,
     /// because the check interval depends on that.
-    pub(super) fn update_down_addresses(&self, id: BackendId, core: &Core) {
+    pub(super) fn send_down_backend_addresses(&self, id: BackendId, core: &Core) {
         if let Some((_, backend)) = core.backend(id) {
             self.checks.set_down(id, backend.addresses_down());
         }

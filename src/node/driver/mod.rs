@@ -9,8 +9,9 @@
 //!                                └── state ──> snapshots, log, metrics, gossip
 //! ```
 //!
-//! [`Round`] defines the order of the steps in one pass of the loop. This file passes data between
-//! the core and the components above. Code that concerns only one component is in its own module.
+//! [`ControlLoopRound`] defines the order of the steps in one pass of the loop. This file passes
+//! data between the core and the components above. Code that concerns only one component is in its
+//! own module.
 
 pub(crate) mod health;
 pub(crate) mod network;
@@ -25,27 +26,29 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags};
 use tokio::sync::oneshot;
 
-use self::health::Health;
-use self::network::Network;
+use self::health::HealthThread;
+use self::network::ClusterNetwork;
 use self::upgrade::Inheritance;
-use crate::background::inbox::{DriverInbox, Notification};
-use crate::background::preparation::{Checked, Method, RunningNode};
-use crate::cluster::adoption::Adoption;
+use crate::background::inbox::{DriverInbox, DriverNotification};
+use crate::background::preparation::{PreparedReload, ReloadMethod, RunningNode};
+use crate::cluster::adoption::KeepalivedAdoption;
 use crate::cluster::roster;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::observe::decision_log::DecisionLog;
 use crate::observe::{Reporter, snapshot};
 use crate::services::{Services, path_checks};
-use crate::setup::listeners::{Listener, Opened};
+use crate::setup::listeners::{Listener, OpenedListeners};
 use crate::setup::settings::core_settings;
-use crate::setup::validation::{Running, Valid};
+use crate::setup::validation::{RunningNodeFacts, ValidatedConfig};
 use crate::setup::voters::RunningVoters;
 use crate::setup::{Node, is_held_here};
 use crate::trial::Baseline;
-use crate::upgrade::{AdminListeners, Attempt, OldDaemons, Replaced, Requester, StartReason};
+use crate::upgrade::{
+    AdminListeners, NewDaemonReason, OldDaemons, ReplacedDaemon, Requester, UpgradeAttempt,
+};
 use chinthe_config::{self as config, ErrorReport, Failure, duration_text};
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
-use chinthe_core::round::{Round, RoundStep};
+use chinthe_core::round::{ControlLoopRound, RoundStep};
 use chinthe_core::supervisor::SupervisorAction;
 use chinthe_core::{Claimant, Core, Input, Output, ProbeMethod, Time, VipState};
 use chinthe_health::HealthReport;
@@ -78,17 +81,17 @@ pub(super) struct Driver {
     pub(super) inbox: DriverInbox,
     pub(super) launcher: Arc<Launcher>,
     pub(super) guard: GuardSupervisor,
-    pub(super) network: Network,
+    pub(super) network: ClusterNetwork,
     pub(super) services: Services,
-    pub(super) health: Health,
-    pub(super) adoption: Adoption,
+    pub(super) health: HealthThread,
+    pub(super) adoption: KeepalivedAdoption,
     pub(super) admin: AdminListeners,
     pub(super) report: Reporter,
     pub(super) decisions: DecisionLog,
-    pub(super) upgrade: Option<Attempt>,
+    pub(super) upgrade: Option<UpgradeAttempt>,
     pub(super) check_launcher_at: Time,
-    pub(super) round: Round,
-    pub(super) stop: Option<Stop>,
+    pub(super) round: ControlLoopRound,
+    pub(super) stop: Option<ShutdownState>,
 }
 
 /// Why the control loop has ended.
@@ -97,14 +100,14 @@ pub(super) enum DriverExit {
     /// operator's stop.
     Stopped(Option<Failure>, OldDaemons),
     /// A new daemon has taken over from this one.
-    Replaced(Box<Replaced>),
+    Replaced(Box<ReplacedDaemon>),
     /// This daemon has never begun its work: it was started for an upgrade but has not taken over,
     /// so the old daemon continues, or the rest of its start has failed.
     Unused,
 }
 
 /// The state of a node that is shutting down.
-pub(super) struct Stop {
+pub(super) struct ShutdownState {
     /// The error that forces the node to stop. `None` if an operator has stopped it.
     error: Option<Failure>,
     /// Keeps the tracing span `node.stop` open until the driver has ended.
@@ -121,7 +124,7 @@ impl Driver {
             .services
             .listening_state_changes(&self.core, &self.node)
         {
-            self.record_input(input, clock::now());
+            self.record_input_in_core(input, clock::now());
         }
         if let Some(Err(error)) = inheritance
             .map(|inheritance| upgrade::take_over_from_old_daemon(&mut self, inheritance))
@@ -133,8 +136,8 @@ impl Driver {
         // `take_over_from_old_daemon` has already passed in the old daemon's events.
         self.report.events.inherit_events(String::new());
         self.services.update_backend_pools(&self.core, &self.node);
-        self.network.update_recipients(&self.core);
-        self.send_recipients_to_guard();
+        self.network.update_peer_recipient_addresses(&self.core);
+        self.send_peer_addresses_to_guard();
         self.carry_out_core_outputs();
         // Read the guard's reports that arrived during the start, because they don't wake the loop.
         self.read_guard_reports();
@@ -153,7 +156,7 @@ impl Driver {
                 RoundStep::ReadPeers => self.read_peer_messages(),
                 RoundStep::ReadOthers => {
                     self.read_inbox();
-                    self.update_services();
+                    self.poll_and_supervise_services();
                     self.reevaluate_gossip_on_roster_change();
                     self.record_gossip_sync_if_complete();
                     self.update_own_address();
@@ -161,7 +164,7 @@ impl Driver {
                 RoundStep::Output(output) => self.carry_out_output(output),
                 RoundStep::SendOrders => {
                     self.carry_out_core_outputs();
-                    let loads = self.services.distribute_backend_shares(&self.core);
+                    let loads = self.services.split_backend_limits_among_daemons(&self.core);
                     self.handle_inputs(Vec::from_iter(loads));
                     if self
                         .services
@@ -176,7 +179,7 @@ impl Driver {
                     self.update_keepalived_adoption();
                     self.health
                         .repeat_due_notify_commands(&self.core, &self.node);
-                    self.order_guard_diagnostics();
+                    self.send_due_diagnostic_orders_to_guard();
                     self.publish_state_if_idle();
                     self.report
                         .systemd
@@ -207,7 +210,7 @@ impl Driver {
         // End the connections through the VIPs. Their drain time is over, or their packets now
         // reach another node.
         self.services
-            .abandon_connections(&self.node.config.vip_addresses());
+            .abandon_connections_to_addresses(&self.node.config.vip_addresses());
         // Stop counting the connections that the kernel forwards: other nodes continue them.
         self.services.proxy.set_forwarded(Forwarded::default());
         DriverExit::Stopped(
@@ -273,7 +276,7 @@ impl Driver {
 
     // From the parts to the core.
 
-    fn record_input(&mut self, input: Input, now: Time) {
+    fn record_input_in_core(&mut self, input: Input, now: Time) {
         self.decisions.log_input(&input, &self.core);
         self.core.record(input, now);
     }
@@ -286,7 +289,7 @@ impl Driver {
         if !inputs.is_empty() {
             let now = clock::now();
             for input in inputs {
-                self.record_input(input, now);
+                self.record_input_in_core(input, now);
             }
             self.carry_out_core_outputs();
         }
@@ -330,7 +333,7 @@ impl Driver {
                 let Some(vip) = self.node.vip(id) else {
                     continue;
                 };
-                self.report.count_announcement(vip, failed);
+                self.report.count_arp_and_nd_announcements(vip, failed);
                 if completes_takeover {
                     let Reporter {
                         failovers, metrics, ..
@@ -365,7 +368,7 @@ impl Driver {
             return;
         };
         self.guard.set_node_address(address);
-        self.send_recipients_to_guard();
+        self.send_peer_addresses_to_guard();
         self.admin.set_node_address(address);
         self.handle_input(Input::OwnAddress(address));
         self.advertise_to_new_peers();
@@ -401,7 +404,7 @@ impl Driver {
         }
     }
 
-    fn update_services(&mut self) {
+    fn poll_and_supervise_services(&mut self) {
         for report in self.services.forwarding.receive_reports(clock::now()) {
             match report {
                 ForwarderReport::Heartbeat => {}
@@ -438,10 +441,10 @@ impl Driver {
             }
         }
         self.guard
-            .update_has_forwarder(self.services.forwarding.has_rules());
+            .update_has_forwarder(self.services.forwarding.needs_kernel_rules());
         self.services
             .supervise_components(&self.core, &self.node, &self.launcher, clock::now());
-        let mut inputs = Vec::from_iter(self.services.forwarding.take_bulk_sync_change());
+        let mut inputs = Vec::from_iter(self.services.forwarding.take_conntrack_sync_progress());
         inputs.extend(
             self.services
                 .listening_state_changes(&self.core, &self.node),
@@ -460,11 +463,11 @@ impl Driver {
 
     fn carry_out_supervisor_action(&mut self, action: SupervisorAction) {
         if self.guard.carry_out_action(action, &mut self.core) {
-            self.send_recipients_to_guard();
+            self.send_peer_addresses_to_guard();
         }
     }
 
-    fn send_recipients_to_guard(&mut self) {
+    fn send_peer_addresses_to_guard(&mut self) {
         self.guard
             .set_peers(self.network.peers.recipients().to_vec());
     }
@@ -490,7 +493,7 @@ impl Driver {
 
     fn update_keepalived_adoption(&mut self) {
         self.adoption
-            .update_sockets(&self.node, &self.launcher, clock::now());
+            .open_and_close_vrrp_sockets(&self.node, &self.launcher, clock::now());
         let inputs = self
             .adoption
             .advertise_and_continue_migration(&self.core, clock::now());
@@ -500,13 +503,14 @@ impl Driver {
     fn read_inbox(&mut self) {
         for notification in self.inbox.take_all() {
             match notification {
-                Notification::Health(result) => self.handle_health_report(result),
-                Notification::Proxy(report) => {
-                    self.health.record_closed_port(report, &self.node.config);
+                DriverNotification::Health(result) => self.handle_health_report(result),
+                DriverNotification::Proxy(report) => {
+                    self.health
+                        .forward_udp_refusal_to_health_check(report, &self.node.config);
                     self.report.handle_proxy_report(report, &self.core);
                     self.handle_inputs(Vec::from_iter(health::connect_report_to_input(report)));
                 }
-                Notification::Gossip(news) => {
+                DriverNotification::Gossip(news) => {
                     match self
                         .network
                         .handle_gossip(news, &self.core, &self.node, &mut self.report)
@@ -515,13 +519,13 @@ impl Driver {
                         Err(error) => self.begin_stop(Some(error)),
                     }
                 }
-                Notification::Seed { name, addresses } => {
+                DriverNotification::Seed { name, addresses } => {
                     let input = self
                         .network
                         .handle_seed_lookup(name, &addresses, &self.core);
                     self.handle_inputs(Vec::from_iter(input));
                 }
-                Notification::Forget {
+                DriverNotification::Forget {
                     node,
                     operator,
                     answer,
@@ -531,8 +535,8 @@ impl Driver {
                 }
                 // Skip the override if the request has timed out, because the client was told that
                 // nothing has changed.
-                Notification::SetOverride { answer, .. } if answer.is_closed() => {}
-                Notification::SetOverride {
+                DriverNotification::SetOverride { answer, .. } if answer.is_closed() => {}
+                DriverNotification::SetOverride {
                     request,
                     operator,
                     answer,
@@ -544,31 +548,37 @@ impl Driver {
                     let outcome = self.set_override(&request, &operator);
                     self.reply_to_operator(Some(answer), outcome);
                 }
-                Notification::BeginReload {
+                DriverNotification::BeginReload {
                     is_signal: true, ..
                 } if self.postpone_reload_if_upgrading() => {}
-                Notification::BeginReload { answer, .. } => {
-                    let current = self.check_config_may_change().map(|()| RunningNode {
-                        node: self.node.clone(),
-                        in_use: self.services.listeners.configured_or_open(),
-                        baseline: self.baseline_for_config_trial(),
-                    });
+                DriverNotification::BeginReload { answer, .. } => {
+                    let current = self
+                        .refuse_if_stopping_or_upgrading()
+                        .map(|()| RunningNode {
+                            node: self.node.clone(),
+                            in_use: self.services.listeners.configured_or_open(),
+                            baseline: self.baseline_for_config_trial(),
+                        });
                     // The send fails only if the background thread has ended.
                     let _ = answer.send(current);
                 }
-                Notification::Baseline(answer) => {
+                DriverNotification::Baseline(answer) => {
                     // The send fails only if the admin client has disconnected.
                     let _ = answer.send(self.baseline_for_config_trial());
                 }
-                Notification::StartNewDaemon(reason) => upgrade::start_new_daemon(self, reason),
-                Notification::Reload(checked, requester) => self.finish_reload(checked, requester),
-                Notification::InvalidFiles(error) => self.report.incidents.file_error = error,
-                Notification::AcceptSecrets(secrets) => self
+                DriverNotification::StartNewDaemon(reason) => {
+                    upgrade::start_new_daemon(self, reason)
+                }
+                DriverNotification::Reload(checked, requester) => {
+                    self.finish_reload(checked, requester)
+                }
+                DriverNotification::InvalidFiles(error) => self.report.incidents.file_error = error,
+                DriverNotification::AcceptSecrets(secrets) => self
                     .guard
                     .keyring
                     .accept(secrets.iter().map(chinthe_config::Secret::as_bytes)),
-                Notification::Publish(values) => self.network.gossip.publish(values),
-                Notification::ViewCluster(answer) => {
+                DriverNotification::Publish(values) => self.network.gossip.publish(values),
+                DriverNotification::ViewCluster(answer) => {
                     // The send fails only if the background thread has ended.
                     let _ = answer.send(
                         self.network
@@ -576,7 +586,7 @@ impl Driver {
                             .cluster_reload_view(&self.core, &self.node),
                     );
                 }
-                Notification::Adopt(request, answer) => {
+                DriverNotification::Adopt(request, answer) => {
                     self.update_keepalived_adoption();
                     let inputs = self.adoption.start_migration(
                         request,
@@ -587,13 +597,15 @@ impl Driver {
                     );
                     self.handle_inputs(inputs);
                 }
-                Notification::ListOldConnections(service, answer) => {
+                DriverNotification::ListOldConnections(service, answer) => {
                     // The send fails only if the admin client has disconnected.
                     let _ =
                         answer.send(self.services.old_daemons.request_connection_lists(service));
                 }
-                Notification::Refresh(answer) => self.report.status.request_snapshot(Some(answer)),
-                Notification::Terminate => self.begin_stop(None),
+                DriverNotification::Refresh(answer) => {
+                    self.report.status.request_snapshot(Some(answer))
+                }
+                DriverNotification::Terminate => self.begin_stop(None),
             }
         }
     }
@@ -607,7 +619,7 @@ impl Driver {
                 self.handle_inputs(Vec::from_iter(input));
                 if !result.is_repeated {
                     self.health
-                        .update_down_addresses(result.backend, &self.core);
+                        .send_down_backend_addresses(result.backend, &self.core);
                 }
                 return;
             }
@@ -667,14 +679,14 @@ impl Driver {
     /// Validates and sets an operator's override, such as a drain or the move of a VIP. Returns all
     /// overrides that are then in force for the same backend, VIP or node.
     fn set_override(&mut self, request: &OverrideRequest, by: &str) -> OverrideResult {
-        let target = overrides::resolve_target(&self.core, &self.node, request)?;
+        let target = overrides::resolve_override_target(&self.core, &self.node, request)?;
         let now = clock::now();
         overrides::check_drain_keeps_vips_served(&self.core, &self.node, request, now)?;
-        overrides::check_move(&self.core, &self.node, &target, request, now)?;
+        overrides::check_vip_move_can_succeed(&self.core, &self.node, &target, request, now)?;
         for setting in &request.settings {
             let entry =
                 overrides::new_override(&self.core, &self.node, setting, request.duration, now);
-            self.record_input(
+            self.record_input_in_core(
                 Input::Override {
                     target: target.clone(),
                     entry,
@@ -742,7 +754,7 @@ impl Driver {
                 self.core
                     .vip(vip)
                     .into_iter()
-                    .for_each(|vip| self.guard.queue_connection_shares(vip));
+                    .for_each(|vip| self.guard.queue_node_traffic_shares_order(vip));
             }
             Output::CountConnections { vip, reset } => {
                 self.services
@@ -751,7 +763,7 @@ impl Driver {
             }
             Output::CutConnections { vip, service: None } => {
                 self.services
-                    .abandon_connections(&self.node.addresses_of_vip(vip));
+                    .abandon_connections_to_addresses(&self.node.addresses_of_vip(vip));
             }
             Output::CutConnections { vip, service } => {
                 self.services
@@ -801,8 +813,8 @@ impl Driver {
             Output::RosterChanged => {
                 self.network.mark_gossip_values_outdated();
                 self.network.has_other_roster = true;
-                if self.network.update_recipients(&self.core) {
-                    self.send_recipients_to_guard();
+                if self.network.update_peer_recipient_addresses(&self.core) {
+                    self.send_peer_addresses_to_guard();
                 }
             }
             Output::Conflict { vip, by } => {
@@ -833,7 +845,7 @@ impl Driver {
                 .publish_gossip_values(&self.core, &self.node, &self.guard.keyring, now);
             self.log_state_changes();
             if self.report.status.is_snapshot_due(now)
-                && !self.core.awaits_first_connection_count(now)
+                && !self.core.awaits_count_of_draining_connections(now)
             {
                 self.publish_snapshot();
             }
@@ -841,8 +853,12 @@ impl Driver {
     }
 
     fn log_state_changes(&mut self) {
-        self.report
-            .report_changes(&self.core, &self.node, &self.services, self.stop.is_some());
+        self.report.report_vip_and_member_changes(
+            &self.core,
+            &self.node,
+            &self.services,
+            self.stop.is_some(),
+        );
     }
 
     /// Publishes a snapshot of the node's state, from which the admin server answers requests for
@@ -890,7 +906,7 @@ impl Driver {
     /// `local_ports`, list the firewall chains that may explain failing path checks, or probe
     /// whether another machine uses a VIP that this node holds. Such a machine may stay silent
     /// until it gets an ARP or ND probe.
-    fn order_guard_diagnostics(&mut self) {
+    fn send_due_diagnostic_orders_to_guard(&mut self) {
         let now = clock::now();
         if let Some(is_on) =
             self.services
@@ -916,7 +932,11 @@ impl Driver {
         let held = probed
             .map(|vip| vip.id)
             .filter(|vip| is_held_here(&self.core, *vip));
-        if let Some(vip) = self.report.incidents.next_conflict_probe(held, now) {
+        if let Some(vip) = self
+            .report
+            .incidents
+            .next_vip_to_probe_for_conflict(held, now)
+        {
             self.guard
                 .queue_vip_order(vip, VipOrder::Probe(ProbeTarget::ALL, now));
         }
@@ -926,7 +946,7 @@ impl Driver {
 
     /// Fails while the daemon is stopping or a new daemon is starting, because the configuration
     /// must not change then.
-    fn check_config_may_change(&self) -> Result<(), ErrorReport> {
+    fn refuse_if_stopping_or_upgrading(&self) -> Result<(), ErrorReport> {
         if self.stop.is_some() {
             return Err(Failure::new(
                 "the daemon is stopping",
@@ -963,12 +983,12 @@ impl Driver {
             .iter()
             .map(Listener::transport_and_address)
             .collect();
-        let running = Running::new(&self.node, ports, self.running_voters());
+        let running = RunningNodeFacts::new(&self.node, ports, self.running_voters());
         Baseline::new(
             &self.core,
             &self.node,
             running,
-            listeners.missing_ports(),
+            listeners.ports_that_failed_to_open(),
             &self.services.clients,
             clock::now(),
         )
@@ -977,40 +997,45 @@ impl Driver {
     /// Finishes a reload with the result of checking the configuration files: applies the new
     /// configuration in this daemon, starts a new daemon for it, or reports the refusal to
     /// `requester`.
-    fn finish_reload(&mut self, checked: Result<Box<Checked>, ErrorReport>, requester: Requester) {
+    fn finish_reload(
+        &mut self,
+        checked: Result<Box<PreparedReload>, ErrorReport>,
+        requester: Requester,
+    ) {
         // A reload by SIGHUP has no client that could get a refusal and try again.
         if requester.answer.is_none() && self.postpone_reload_if_upgrading() {
             return;
         }
-        let outcome =
-            match checked.and_then(|checked| self.check_config_may_change().map(|()| *checked)) {
-                Ok(Checked {
-                    changed,
-                    method: Method::NewDaemon,
-                    valid,
-                }) => {
-                    let is_witness = valid
-                        .node
-                        .config
-                        .cluster
-                        .is_witness(&self.node.identity.name);
-                    self.core
-                        .record(Input::BecomesWitness(is_witness), clock::now());
-                    return upgrade::start_new_daemon(
-                        self,
-                        StartReason::Replace {
-                            changed: Some(changed),
-                            requester,
-                        },
-                    );
-                }
-                Ok(Checked {
-                    valid,
-                    changed,
-                    method: Method::InPlace(listeners),
-                }) => Ok(self.apply_config(valid, changed, listeners)),
-                Err(refused) => Err(refused),
-            };
+        let outcome = match checked
+            .and_then(|checked| self.refuse_if_stopping_or_upgrading().map(|()| *checked))
+        {
+            Ok(PreparedReload {
+                changed,
+                method: ReloadMethod::NewDaemon,
+                valid,
+            }) => {
+                let is_witness = valid
+                    .node
+                    .config
+                    .cluster
+                    .is_witness(&self.node.identity.name);
+                self.core
+                    .record(Input::BecomesWitness(is_witness), clock::now());
+                return upgrade::start_new_daemon(
+                    self,
+                    NewDaemonReason::Replace {
+                        changed: Some(changed),
+                        requester,
+                    },
+                );
+            }
+            Ok(PreparedReload {
+                valid,
+                changed,
+                method: ReloadMethod::InPlace(listeners),
+            }) => Ok(self.apply_config(valid, changed, listeners)),
+            Err(refused) => Err(refused),
+        };
         self.report_reload(outcome, requester);
     }
 
@@ -1022,8 +1047,13 @@ impl Driver {
         self.reply_to_operator(requester.answer, outcome);
     }
 
-    fn apply_config(&mut self, valid: Valid, changed: Vec<String>, listeners: Opened) -> Reloaded {
-        let Valid {
+    fn apply_config(
+        &mut self,
+        valid: ValidatedConfig,
+        changed: Vec<String>,
+        listeners: OpenedListeners,
+    ) -> Reloaded {
+        let ValidatedConfig {
             node:
                 Node {
                     config,
@@ -1071,14 +1101,14 @@ impl Driver {
                 .with_config(&node.config, &config::hex(&digest)),
         );
         report.failovers.reload(&node.config);
-        report.incidents.remove_unconfigured(core);
+        report.incidents.remove_unconfigured_vips_and_services(core);
         self.health.reload(&node.config, core);
 
         let mut removed = before.vip_addresses();
         let addresses = node.config.vip_addresses();
         removed.retain(|address| !addresses.contains(address));
         if !removed.is_empty() {
-            services.abandon_connections(&removed);
+            services.abandon_connections_to_addresses(&removed);
         }
         services.apply_config(listeners, core, node, clock::now());
         let mut inputs = services.listening_state_changes(core, node);
@@ -1096,7 +1126,7 @@ impl Driver {
                 node: &self.node.identity.name,
             }
             .emit();
-            self.stop = Some(Stop {
+            self.stop = Some(ShutdownState {
                 error,
                 _span: tracing::info_span!(parent: None, "node.stop"),
             });

@@ -10,13 +10,15 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::background::{SeedName, seed_host_names};
-use crate::cluster::clock_offsets::{ClockOffsets, set_wall_clock};
-use crate::cluster::gossip_keys::{self, Clocks, member_clock_offset_ms, wall_clock_unix_ms};
-use crate::cluster::reload_messages::Requests;
+use crate::cluster::clock_offsets::{ClockOffsets, stamp_with_wall_clock};
+use crate::cluster::gossip_keys::{
+    self, ClusterClocks, member_clock_offset_ms, wall_clock_unix_ms,
+};
+use crate::cluster::reload_messages::ReloadRequestsByNode;
 use crate::cluster::roster::own_admin_address;
 use crate::cluster::state::ClusterState;
 use crate::observe::Reporter;
-use crate::services::forwarding::Forwarding;
+use crate::services::forwarding::KernelForwarding;
 use crate::setup::Node;
 use chinthe_config::identity::{self, ThisHost};
 use chinthe_config::{Failure, MAX_NODES};
@@ -42,14 +44,14 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Each update has to go through all backends.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(crate) struct Network {
+pub(crate) struct ClusterNetwork {
     pub(super) peers: Peers,
     pub(super) gossip: Gossip,
     pub(super) cluster: ClusterState,
     /// Passes the host names in `cluster.seeds` to the background thread, which resolves them.
     pub(crate) seed_names: watch::Sender<Vec<SeedName>>,
     /// Passes other nodes' reload requests to the background thread, which answers them.
-    pub(crate) reload_requests: watch::Sender<Requests>,
+    pub(crate) reload_requests: watch::Sender<ReloadRequestsByNode>,
     /// Whether the roster (the list of the cluster's nodes) has changed since the other nodes'
     /// gossip values were last evaluated. They then have to be evaluated again.
     pub(super) has_other_roster: bool,
@@ -74,7 +76,7 @@ pub(crate) struct Network {
 /// in an upgrade.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct SavedNetwork {
+pub(super) struct SavedClusterNetwork {
     envelopes: Vec<SavedEnvelope>,
     members: Vec<SavedMember>,
     /// The operator overrides, each with the monotonic time at which it expires.
@@ -92,7 +94,7 @@ struct SavedMember {
     advertisement: Vec<u8>,
 }
 
-impl Network {
+impl ClusterNetwork {
     pub(crate) fn new(peers: Peers, gossip: Gossip, node: &Node, is_name_chosen: bool) -> Self {
         Self {
             peers,
@@ -111,7 +113,7 @@ impl Network {
         }
     }
 
-    pub(super) fn save(&self, core: &Core) -> SavedNetwork {
+    pub(super) fn save(&self, core: &Core) -> SavedClusterNetwork {
         let members = core.members().iter().map(|(id, member)| SavedMember {
             id,
             address: member.address(),
@@ -123,7 +125,7 @@ impl Network {
             .overrides()
             .iter()
             .map(|(target, entry)| (target.clone(), *entry, entry.expires_at));
-        SavedNetwork {
+        SavedClusterNetwork {
             envelopes: self.peers.save(),
             members: members.collect(),
             overrides: overrides.collect(),
@@ -133,7 +135,7 @@ impl Network {
     /// Restores the communication state of the old daemon after an upgrade. Returns the other
     /// nodes' last advertisements and the operator overrides as inputs for the core, each with the
     /// time at which the core has to record it.
-    pub(super) fn restore(&mut self, saved: SavedNetwork, now: Time) -> Vec<(Input, Time)> {
+    pub(super) fn restore(&mut self, saved: SavedClusterNetwork, now: Time) -> Vec<(Input, Time)> {
         self.peers.restore(&saved.envelopes, now);
         let members = saved.members.iter().filter_map(|member| {
             let input = Input::Received {
@@ -168,7 +170,7 @@ impl Network {
     /// with this node's state.
     pub(super) fn receive_from_peers(
         &mut self,
-        forwarding: &Forwarding,
+        forwarding: &KernelForwarding,
         report: &mut Reporter,
     ) -> (Vec<Input>, bool) {
         let mut inputs = Vec::new();
@@ -230,10 +232,10 @@ impl Network {
         core: &mut Core,
         report: &Reporter,
     ) {
-        set_wall_clock(&mut advertisement);
+        stamp_with_wall_clock(&mut advertisement);
         let (sent, beacons) = self
             .peers
-            .advertise(advertisement, core.confirm_beacon(clock::now()));
+            .advertise(advertisement, core.confirm_beacon_may_be_sent(clock::now()));
         report.count_peer_messages(Channel::Advertisement, "out", sent);
         report.count_peer_messages(Channel::Beacon, "out", beacons);
         let failures = &report.metrics.counters.peer_send_failures;
@@ -248,7 +250,7 @@ impl Network {
         report: &Reporter,
     ) {
         if let Message::Advertisement(advertisement) = &mut message {
-            set_wall_clock(advertisement);
+            stamp_with_wall_clock(advertisement);
         }
         let Some(address) = core.members().get(to).map(Member::address) else {
             return;
@@ -259,7 +261,7 @@ impl Network {
 
     /// Passes the addresses of the nodes that this node has to send to from the core to the peer
     /// sockets and to gossip. Returns whether the addresses have changed.
-    pub(super) fn update_recipients(&mut self, core: &Core) -> bool {
+    pub(super) fn update_peer_recipient_addresses(&mut self, core: &Core) -> bool {
         let addresses = core.roster().recipients().iter();
         let recipients: Vec<_> = addresses
             .map(|ip| SocketAddr::new(*ip, peers::PORT))
@@ -300,7 +302,7 @@ impl Network {
         match news {
             gossip::Report::Directory(directory) => {
                 report.events.set_peers(&directory);
-                self.cluster.set_directory(directory);
+                self.cluster.set_gossip_directory(directory);
                 let inputs = self.evaluate_gossip(core, node);
                 report.failovers.cluster_started = self.cluster.started;
                 return Ok(inputs);
@@ -427,8 +429,8 @@ impl Network {
             let mut values = gossip_keys::own_gossip_values(core, node, own_admin_address(node));
             values.extend(self.override_slots.assign_gossip_keys(core.overrides()));
             self.gossip.publish(values.into_iter().chain([
-                gossip_keys::secret_ids_value(&secrets.ids()),
-                gossip_keys::cluster_start_value(self.cluster.started),
+                gossip_keys::secret_ids_gossip_value(&secrets.ids()),
+                gossip_keys::cluster_start_time_gossip_value(self.cluster.started),
             ]));
         }
     }
@@ -517,7 +519,7 @@ fn addresses_of_seed(core: &Core, host: &str) -> Vec<IpAddr> {
 
 /// Calls `read` with this node's current wall-clock and monotonic time, and with the offset of each
 /// other node's wall clock.
-fn with_member_clocks<T>(core: &Core, read: impl FnOnce(Clocks<'_>) -> T) -> T {
+fn with_member_clocks<T>(core: &Core, read: impl FnOnce(ClusterClocks<'_>) -> T) -> T {
     let wall = wall_clock_unix_ms();
     let now = clock::now();
     let ahead: BTreeMap<_, _> = core
@@ -525,7 +527,7 @@ fn with_member_clocks<T>(core: &Core, read: impl FnOnce(Clocks<'_>) -> T) -> T {
         .iter()
         .map(|(id, member)| (id, member_clock_offset_ms(member, wall, now)))
         .collect();
-    read(Clocks {
+    read(ClusterClocks {
         wall,
         now,
         ahead: &ahead,

@@ -18,7 +18,7 @@ use chinthe_wire::{member_id, vip_id};
 /// Checks that the names in an operator's override request exist, and returns the backend, VIP or
 /// node that the override applies to. For a VIP in a group of VIPs that move together, that is the
 /// group's leading VIP.
-pub(super) fn resolve_target(
+pub(super) fn resolve_override_target(
     core: &Core,
     node: &Node,
     request: &OverrideRequest,
@@ -100,19 +100,20 @@ pub(super) fn check_drain_keeps_vips_served(
                 reason,
                 has_recently_undrained_node(core, |other| other != name)
                     || spares.has_starting_node(&without)
-                    || spares.has_unchecked_node(&without),
+                    || spares.has_backup_awaiting_path_checks(&without),
             );
         }
     }
-    if spares.has_unchecked_node(&without) {
+    if spares.has_backup_awaiting_path_checks(&without) {
         return refuse("the ports of another node are not checked yet".into(), true);
     }
     Ok(())
 }
 
 /// Refuses a request to move a VIP unless the destination node would then rank first among the
-/// candidates for that VIP. Other requests pass. `target` is the result of [`resolve_target`].
-pub(super) fn check_move(
+/// candidates for that VIP. Other requests pass. `target` is the result of
+/// [`resolve_override_target`].
+pub(super) fn check_vip_move_can_succeed(
     core: &Core,
     node: &Node,
     target: &OverrideTarget,
@@ -139,7 +140,10 @@ pub(super) fn check_move(
         MoveRefusal::NotEligible => "it can't hold the VIP now".to_owned(),
         MoveRefusal::Unchecked => "its ports are not checked yet".to_owned(),
         MoveRefusal::MoreFaults(first) => {
-            let faults = describe_faults(&core.faults(id, destination, now), &node.config);
+            let faults = describe_faults(
+                &core.failing_indicators_of_node(id, destination, now),
+                &node.config,
+            );
             format!(
                 "it has more faults than `{}`{}",
                 node_name(first, core, node),
@@ -177,12 +181,12 @@ fn node_name<'a>(id: MemberId, core: &'a Core, node: &'a Node) -> &'a str {
 }
 
 /// Whether an operator has ended the drain of a node within the last 20 s, among the nodes whose
-/// names `counts` accepts. Such a node's checks may still have results from the time of its
+/// names `is_relevant` accepts. Such a node's checks may still have results from the time of its
 /// maintenance.
-fn has_recently_undrained_node(core: &Core, counts: impl Fn(&str) -> bool) -> bool {
+fn has_recently_undrained_node(core: &Core, is_relevant: impl Fn(&str) -> bool) -> bool {
     const RETURN_MILLISECONDS: u64 = 20_000;
     core.overrides().iter().any(|(target, entry)| {
-        matches!(target, OverrideTarget::Node { node } if counts(node))
+        matches!(target, OverrideTarget::Node { node } if is_relevant(node))
             && entry.value == OverrideValue::State(AdminState::Ready)
             && !entry.is_tombstone()
             && wall_clock_unix_ms().abs_diff(entry.stamp.milliseconds) < RETURN_MILLISECONDS
@@ -299,8 +303,8 @@ mod tests {
             settings,
             duration: None,
         };
-        let target =
-            resolve_target(&core, &node, &request).map_err(|refusal| refusal.to_string())?;
+        let target = resolve_override_target(&core, &node, &request)
+            .map_err(|refusal| refusal.to_string())?;
         let entry = new_override(&core, &node, &request.settings[0], None, Time::ZERO);
         core.handle(chinthe_core::Input::Override { target, entry }, Time::ZERO);
         Ok(crate::observe::snapshot::list_overrides(

@@ -10,16 +10,16 @@ use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::Driver;
-use super::network::SavedNetwork;
+use super::network::SavedClusterNetwork;
 use crate::guard_supervisor::SavedGuard;
-use crate::observe::SavedReport;
-use crate::setup::listeners::Opened;
+use crate::observe::SavedReporter;
+use crate::setup::listeners::OpenedListeners;
 use crate::setup::ports::Ports;
-use crate::setup::validation::Running;
+use crate::setup::validation::RunningNodeFacts;
 use crate::trial::ClientHistory;
 use crate::upgrade::{
-    Attempt, Link, Message, NewDaemon, PREPARE_TIMEOUT, Predecessor, Purpose, Replaced, Requester,
-    Sockets, StartReason, upgrade_failure,
+    HandoverSockets, NewDaemon, NewDaemonReason, PREPARE_TIMEOUT, Predecessor, ReplacedDaemon,
+    Requester, SocketPurpose, UpgradeAttempt, UpgradeLink, UpgradeMessage, upgrade_failure,
 };
 use chinthe_config::{ErrorReport, Failure, Transport};
 use chinthe_core::{Cause, Input, SavedState, VipId};
@@ -35,12 +35,12 @@ use chinthe_wire::message;
 /// The state that the old daemon passes to the new one in an upgrade.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct State {
+struct UpgradeState {
     version: String,
     core: SavedState,
-    network: SavedNetwork,
+    network: SavedClusterNetwork,
     guard: SavedGuard,
-    report: SavedReport,
+    report: SavedReporter,
     clients: ClientHistory,
     /// The VIPs whose `notify` commands the new daemon has to run again, each with the cause to
     /// report in that run.
@@ -55,9 +55,9 @@ struct State {
 /// from the old one: the link to that daemon, sockets, listeners, and the digest of its
 /// configuration files.
 pub(crate) struct Inheritance {
-    pub(crate) link: Link,
-    pub(crate) sockets: Sockets,
-    pub(crate) listeners: Opened,
+    pub(crate) link: UpgradeLink,
+    pub(crate) sockets: HandoverSockets,
+    pub(crate) listeners: OpenedListeners,
     pub(crate) files: FilesDigest,
 }
 
@@ -66,10 +66,10 @@ pub(crate) struct Inheritance {
 /// Starts a new daemon process, for an upgrade, a reload, or a trial of the configuration. The
 /// running daemon works as usual meanwhile. If no daemon can be started now, the requester gets the
 /// error.
-pub(super) fn start_new_daemon(driver: &mut Driver, reason: StartReason) {
+pub(super) fn start_new_daemon(driver: &mut Driver, reason: NewDaemonReason) {
     let is_signal = matches!(
         reason,
-        StartReason::Replace {
+        NewDaemonReason::Replace {
             requester: Requester { answer: None, .. },
             ..
         }
@@ -79,8 +79,8 @@ pub(super) fn start_new_daemon(driver: &mut Driver, reason: StartReason) {
         // once through the launcher.
         return tracing::warn!("SIGUSR2 has no effect: a new daemon is starting");
     }
-    let thread = driver.check_config_may_change().and_then(|()| {
-        if driver.services.old_daemons.has_reached_limit() {
+    let thread = driver.refuse_if_stopping_or_upgrading().and_then(|()| {
+        if driver.services.old_daemons.has_reached_max_daemon_count() {
             let hint = "wait until one has ended, at most for `drain_timeout`, or restart chinthe";
             return Err(
                 Failure::new("too many old daemons still have open connections", hint).into(),
@@ -89,23 +89,26 @@ pub(super) fn start_new_daemon(driver: &mut Driver, reason: StartReason) {
         spawn_upgrade_thread(driver, &reason).map_err(|error| upgrade_failure(&error).into())
     });
     match thread {
-        Ok(thread) => driver.upgrade = Some(Attempt::new(reason, thread)),
+        Ok(thread) => driver.upgrade = Some(UpgradeAttempt::new(reason, thread)),
         Err(refused) => report_failed_upgrade(driver, reason, refused),
     }
 }
 
 fn spawn_upgrade_thread(
     driver: &Driver,
-    reason: &StartReason,
+    reason: &NewDaemonReason,
 ) -> io::Result<std::thread::JoinHandle<Result<NewDaemon, ErrorReport>>> {
     let mut sockets = driver.admin.copy_sockets()?;
     sockets.add_copy(
-        Purpose::Peers(driver.node.identity.address),
+        SocketPurpose::Peers(driver.node.identity.address),
         driver.network.peers.own_socket(),
     )?;
     driver.guard.copy_sockets(&mut sockets)?;
     driver.services.forwarding.copy_sockets(&mut sockets)?;
-    driver.services.old_daemons.copy_links(&mut sockets)?;
+    driver
+        .services
+        .old_daemons
+        .copy_link_sockets(&mut sockets)?;
     let predecessor = Predecessor {
         message_version: message::VERSION,
         node: driver.node.identity.name.clone(),
@@ -116,10 +119,10 @@ fn spawn_upgrade_thread(
             .node_port
             .as_ref()
             .map(|listener| listener.port),
-        is_trial: matches!(reason, StartReason::Trial(_)),
-        running: Running::new(&driver.node, Ports::new(), driver.running_voters()),
+        is_trial: matches!(reason, NewDaemonReason::Trial(_)),
+        running: RunningNodeFacts::new(&driver.node, Ports::new(), driver.running_voters()),
     };
-    let upgrade = matches!(reason, StartReason::Replace { changed: None, .. });
+    let upgrade = matches!(reason, NewDaemonReason::Replace { changed: None, .. });
     NewDaemon::start(
         Arc::clone(&driver.launcher),
         upgrade,
@@ -132,7 +135,7 @@ fn spawn_upgrade_thread(
 /// Continues a running upgrade, if there is one: passes this daemon's state to the new daemon once
 /// that is ready. Returns `Some` if the new daemon has accepted the state; from then on this daemon
 /// must send nothing to other nodes.
-pub(super) fn continue_upgrade(driver: &mut Driver) -> Option<(NewDaemon, StartReason)> {
+pub(super) fn continue_upgrade(driver: &mut Driver) -> Option<(NewDaemon, NewDaemonReason)> {
     let mut attempt = driver.upgrade.take()?;
     match (try_hand_over_state(driver, &mut attempt), attempt.reason) {
         (Ok(false), reason) => {
@@ -140,7 +143,7 @@ pub(super) fn continue_upgrade(driver: &mut Driver) -> Option<(NewDaemon, StartR
             driver.upgrade = Some(attempt);
             return None;
         }
-        (Ok(true), StartReason::Trial(answer)) => drop(answer.send(Ok(attempt.new?.config))),
+        (Ok(true), NewDaemonReason::Trial(answer)) => drop(answer.send(Ok(attempt.new?.config))),
         (Ok(true), reason) => return Some((attempt.new?, reason)),
         (Err(refused), reason) => {
             // The kill fails only if the launcher is dead, and then this process dies too.
@@ -157,30 +160,35 @@ pub(super) fn continue_upgrade(driver: &mut Driver) -> Option<(NewDaemon, StartR
 /// Offers this daemon's state to the new daemon when both are ready. Returns true if the new daemon
 /// has accepted the state, or if it was started only to try a configuration and is ready. Returns
 /// false if this has to be called again.
-fn try_hand_over_state(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorReport> {
-    let Attempt {
+fn try_hand_over_state(
+    driver: &mut Driver,
+    attempt: &mut UpgradeAttempt,
+) -> Result<bool, ErrorReport> {
+    let UpgradeAttempt {
         deadline,
         reload_again,
         ..
     } = *attempt;
-    let is_trial = matches!(attempt.reason, StartReason::Trial(_));
+    let is_trial = matches!(attempt.reason, NewDaemonReason::Trial(_));
     let now = clock::now();
     let request = match &attempt.reason {
-        StartReason::Replace { changed, requester } => {
+        NewDaemonReason::Replace { changed, requester } => {
             Some((changed.clone(), requester.by.clone()))
         }
-        StartReason::Trial(_) => None,
+        NewDaemonReason::Trial(_) => None,
     };
     let Some(new) = attempt.poll_ready_daemon(now)? else {
         return Ok(false);
     };
-    driver.check_config_may_change()?;
+    driver.refuse_if_stopping_or_upgrading()?;
     let reason_to_wait = if driver.health.notify.has_running_commands() {
         Failure::new(
             "a command of `notify` still runs",
             "try again when it has ended",
         )
-    } else if !driver.core.can_save(now) || !driver.guard.supervisor.is_guard_up_to_date() {
+    } else if !driver.core.can_save_state_for_upgrade(now)
+        || !driver.guard.supervisor.is_guard_up_to_date()
+    {
         upgrade_failure(&io::Error::other(
             "a VIP is moving, or the guard does not work",
         ))
@@ -196,7 +204,7 @@ fn try_hand_over_state(driver: &mut Driver, attempt: &mut Attempt) -> Result<boo
         let now = clock::now();
         let core = driver.core.save(now);
         driver.carry_out_core_outputs();
-        let state = State {
+        let state = UpgradeState {
             version: VERSION.into(),
             core,
             network: driver.network.save(&driver.core),
@@ -220,15 +228,15 @@ fn try_hand_over_state(driver: &mut Driver, attempt: &mut Attempt) -> Result<boo
     }
 }
 
-fn report_failed_upgrade(driver: &mut Driver, reason: StartReason, refused: ErrorReport) {
+fn report_failed_upgrade(driver: &mut Driver, reason: NewDaemonReason, refused: ErrorReport) {
     if driver.upgrade.is_none() {
         driver
             .core
             .record(Input::BecomesWitness(false), clock::now());
     }
     match reason {
-        StartReason::Replace { requester, .. } => driver.report_reload(Err(refused), requester),
-        StartReason::Trial(answer) => drop(answer.send(Err(refused))),
+        NewDaemonReason::Replace { requester, .. } => driver.report_reload(Err(refused), requester),
+        NewDaemonReason::Trial(answer) => drop(answer.send(Err(refused))),
     }
 }
 
@@ -237,8 +245,8 @@ fn report_failed_upgrade(driver: &mut Driver, reason: StartReason, refused: Erro
 pub(super) fn retire_old_daemon(
     mut driver: Driver,
     mut new: NewDaemon,
-    reason: StartReason,
-) -> Replaced {
+    reason: NewDaemonReason,
+) -> ReplacedDaemon {
     driver.admin.pause.send_replace(true);
     driver.services.proxy.set_forwarded(Forwarded::default());
     let reported = driver.services.proxy.counters();
@@ -248,7 +256,7 @@ pub(super) fn retire_old_daemon(
     let running = new.link.receive(clock::now() + PREPARE_TIMEOUT);
     driver.services.proxy.pass_listeners_on();
     if let Ok((
-        Message::Running {
+        UpgradeMessage::Running {
             has_forwarder: false,
         },
         _,
@@ -256,7 +264,7 @@ pub(super) fn retire_old_daemon(
     {
         driver.services.forwarding.stop();
     }
-    if let StartReason::Replace {
+    if let NewDaemonReason::Replace {
         changed,
         requester: Requester { answer, .. },
     } = reason
@@ -278,7 +286,7 @@ pub(super) fn retire_old_daemon(
             let _ = answer.send(outcome);
         }
     }
-    Replaced {
+    ReplacedDaemon {
         link: new.link,
         pools: driver.core.pools(),
         reported,
@@ -301,8 +309,8 @@ pub(super) fn take_over_from_old_daemon(
         listeners,
         files,
     } = inheritance;
-    let state: State = loop {
-        link.send(&Message::Ready {
+    let state: UpgradeState = loop {
+        link.send(&UpgradeMessage::Ready {
             message_version: message::VERSION,
             version: VERSION.into(),
             config: driver.node.digest.clone(),
@@ -317,7 +325,7 @@ pub(super) fn take_over_from_old_daemon(
     let now = clock::now();
     let inputs = driver.network.restore(state.network, now);
     driver.core.restore(&state.core, inputs, now);
-    driver.network.update_recipients(&driver.core);
+    driver.network.update_peer_recipient_addresses(&driver.core);
     driver.report.restore(state.report, &driver.core, now);
     driver.services.clients = state.clients;
     driver
@@ -358,7 +366,7 @@ pub(super) fn take_over_from_old_daemon(
     if has_forwarder {
         // Start the new forwarder only after the launcher's upgrade, which would close the
         // launcher's channel to it.
-        driver.update_services();
+        driver.poll_and_supervise_services();
     }
     Event::NodeUpgraded {
         node: &driver.node.identity.name,
@@ -378,15 +386,15 @@ pub(super) fn take_over_from_old_daemon(
     driver.publish_snapshot();
     driver.admin.pause.send_replace(false);
     // The send fails only if the old daemon was killed.
-    let _ = link.send(&Message::Running { has_forwarder });
+    let _ = link.send(&UpgradeMessage::Running { has_forwarder });
     driver.services.old_daemons.add(link);
-    while let Some(socket) = sockets.take(&Purpose::OldDaemon) {
-        driver.services.old_daemons.add(Link::new(socket));
+    while let Some(socket) = sockets.take(&SocketPurpose::OldDaemon) {
+        driver.services.old_daemons.add(UpgradeLink::new(socket));
     }
     driver.services.has_outdated_pools = true;
     if sockets
         .iter()
-        .any(|(purpose, _)| matches!(purpose, Purpose::Service(Transport::Udp, _)))
+        .any(|(purpose, _)| matches!(purpose, SocketPurpose::Service(Transport::Udp, _)))
     {
         driver.services.old_daemons.close_udp_listeners();
     }

@@ -56,7 +56,7 @@ impl DecisionLog {
             }
             Input::AddressProbed {
                 vip, competitors, ..
-            } => self.log_change(
+            } => self.log_if_changed(
                 &format!(
                     "the guard has probed the address of `{}`",
                     vip_name(core, *vip)
@@ -172,7 +172,7 @@ impl DecisionLog {
             Message::Grant(grant) => ("votes", format!("granted for {:?}", grant.addresses)),
             Message::Acknowledgement(_) | Message::Connections(_) => return,
         };
-        self.log_change(&format!("{kind} {direction} `{node}`"), &text);
+        self.log_if_changed(&format!("{kind} {direction} `{node}`"), &text);
     }
 
     fn log_advertisement(&mut self, advertisement: &Advertisement, core: &Core) {
@@ -187,7 +187,7 @@ impl DecisionLog {
                 _ => "is a backup".to_owned(),
             };
             let faults = vip.fitness.faults.saturating_add(vip.fitness.hidden_faults);
-            self.log_change(
+            self.log_if_changed(
                 &format!("`{}` advertises `{}`", advertisement.name, known.name()),
                 &format!(
                     "{role}, faults {faults}, priority {}",
@@ -232,7 +232,7 @@ impl DecisionLog {
             ),
             VipOrder::Reset(reset) => ("connections", format!("{reset:?}")),
         };
-        self.log_change(
+        self.log_if_changed(
             &format!("order to the guard for the {subject} of `{vip}`"),
             &text,
         );
@@ -249,13 +249,13 @@ impl DecisionLog {
         });
         let nodes = nodes.collect::<Vec<_>>().join(", ");
         let missing = core.roster().unseen_configured_nodes().count();
-        self.log_change(
+        self.log_if_changed(
             "roster",
             &format!("[{nodes}], and {missing} nodes of the file were never heard"),
         );
     }
 
-    fn log_change(&mut self, topic: &str, text: &str) {
+    fn log_if_changed(&mut self, topic: &str, text: &str) {
         if self.update_topic_text(topic, text) {
             debug!("{topic}: {text}");
         }

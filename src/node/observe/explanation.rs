@@ -13,8 +13,8 @@ use jiff::Timestamp;
 use crate::cluster::state::CheckResults;
 use chinthe_config::{self as config, Config, Identity, Track, duration_text};
 use chinthe_core::{
-    Cause, CheckResult, Contribution, Core, Indicator, MemberId, MemberState, Quorum, Rank, Reach,
-    Reason, Time, Tracked, VipAdvertisement, VipState, Weight,
+    BackendReach, Cause, CheckResult, Core, Indicator, MemberId, MemberState, PriorityContribution,
+    Quorum, Rank, Reason, Time, Tracked, VipAdvertisement, VipState, Weight,
 };
 use chinthe_report::status::{self, Explanation};
 use chinthe_wire::{member_id, vip_id};
@@ -49,8 +49,8 @@ struct TrackResult<'a> {
     track: &'a Track,
     weight: Weight,
     result: CheckResult,
-    reach: Reach,
-    contribution: Contribution,
+    reach: BackendReach,
+    contribution: PriorityContribution,
 }
 
 impl TrackResult<'_> {
@@ -58,10 +58,10 @@ impl TrackResult<'_> {
     /// shows them. `None` if it makes the node ineligible, or if it adds 0 points and unreachable
     /// backends are not the reason.
     fn to_status_contribution(&self) -> Option<status::Contribution> {
-        let Contribution::Points(points) = self.contribution else {
+        let PriorityContribution::Points(points) = self.contribution else {
             return None;
         };
-        let Reach { total, lost } = self.reach;
+        let BackendReach { total, lost } = self.reach;
         let mut reach = None;
         if lost > 0 && self.weight.is_reduced_by_lost_backends(self.result) {
             let reached = total - lost;
@@ -79,7 +79,7 @@ impl TrackResult<'_> {
 }
 
 /// The data from which `chinthe explain` derives why each node holds a VIP or doesn't.
-pub(super) struct Explainer<'a> {
+pub(super) struct ElectionExplainer<'a> {
     pub(super) core: &'a Core,
     pub(super) config: &'a Config,
     pub(super) identity: &'a Identity,
@@ -89,7 +89,7 @@ pub(super) struct Explainer<'a> {
     pub(super) now: Time,
 }
 
-impl Explainer<'_> {
+impl ElectionExplainer<'_> {
     /// Every node that is configured for a VIP, by descending priority.
     pub(super) fn candidates(&self, vip: &config::Vip) -> Vec<status::Candidate> {
         let holder = self.core.holder(vip_id(vip.elected_as()), self.now);
@@ -188,7 +188,7 @@ impl Explainer<'_> {
 
     /// How many of a tracked service's backends the node `id` reaches. `None` if `tracked` is a
     /// check.
-    fn backend_reach_of(&self, tracked: Tracked, id: MemberId) -> Option<Reach> {
+    fn backend_reach_of(&self, tracked: Tracked, id: MemberId) -> Option<BackendReach> {
         let Tracked::Service(service) = tracked else {
             return None;
         };
@@ -242,7 +242,12 @@ impl Explainer<'_> {
         better: Option<&str>,
     ) -> Explanation {
         let fitness = view.advertised.fitness;
-        let mut faults = describe_faults(&self.core.faults(vip.id, view.id, self.now), self.config);
+        let mut faults = describe_faults(
+            &self
+                .core
+                .failing_indicators_of_node(vip.id, view.id, self.now),
+            self.config,
+        );
         if fitness.hidden_faults > 0 {
             faults.push("other nodes could not reach the services through it (`chinthe move` tries it again)".into());
         }
@@ -254,7 +259,7 @@ impl Explainer<'_> {
                     .placement_reason(vip.id, view.id, self.now)
                     .unwrap_or((Reason::Pending, Duration::ZERO));
                 (
-                    reason_text(reason, delay, vip, view, holder, better),
+                    describe_election_reason(reason, delay, vip, view, holder, better),
                     Some(reason),
                 )
             }
@@ -268,7 +273,7 @@ impl Explainer<'_> {
         let tracks = self.track_results(vip, view);
         if of_policy == Some(Reason::OlderFile) {
             // The reason already names the file.
-        } else if let Some(newer) = self.node_with_newer_file(view.id) {
+        } else if let Some(newer) = self.node_with_newer_config(view.id) {
             reason = format!("{reason}; its configuration file is older than that of `{newer}`");
         } else if !view.is_comparable && of_policy != Some(Reason::OtherFile) {
             reason = format!(
@@ -301,7 +306,7 @@ impl Explainer<'_> {
     }
 
     /// The name of a running node whose configuration file is newer than that of the node `id`.
-    fn node_with_newer_file(&self, id: MemberId) -> Option<&str> {
+    fn node_with_newer_config(&self, id: MemberId) -> Option<&str> {
         let own = (member_id(&self.identity.name), &*self.identity.name);
         let members = self.core.members().alive_or_suspect(self.now);
         let mut nodes = members.map(|(id, member)| (id, member.name())).chain([own]);
@@ -389,7 +394,7 @@ impl Explainer<'_> {
     fn describe_unmet_track(&self, vip: &config::Vip, view: &CandidateView<'_>) -> Option<String> {
         let mut tracks = self.track_results(vip, view).into_iter();
         let TrackResult { track, result, .. } =
-            tracks.find(|tracked| tracked.contribution == Contribution::Ineligible)?;
+            tracks.find(|tracked| tracked.contribution == PriorityContribution::Ineligible)?;
         let name = &track.name;
         if let Some(number) = result.number {
             return Some(format!(
@@ -438,7 +443,7 @@ pub(crate) fn describe_faults(faults: &[Indicator], config: &Config) -> Vec<Stri
 /// Describes in a sentence why the candidate `view` holds the VIP or doesn't, from the `reason`
 /// that the core's policy gives. `delay` is how long the candidate still has to wait. `better`
 /// names the best node, if that outranks the holder.
-fn reason_text(
+fn describe_election_reason(
     reason: Reason,
     delay: Duration,
     vip: &config::Vip,

@@ -32,7 +32,7 @@ const AFTER_TAKEOVER: Duration = Duration::from_secs(5);
 
 /// Reports the takeovers of all VIPs, as this node sees them, to the log, the metrics and the
 /// traces.
-pub(crate) struct FailoverReport {
+pub(crate) struct FailoverReporter {
     cluster: String,
     /// When the cluster started, in milliseconds since the epoch. It is a part of each trace id.
     /// See [`ClusterState::started`](crate::cluster::state::ClusterState::started).
@@ -66,7 +66,7 @@ struct VipHistory {
     vacant_since: Option<Time>,
     /// This node's takeover of the VIP, from the moment at which it has the address until its first
     /// announcement (gratuitous ARP or neighbour advertisement).
-    acquired: Option<Acquired>,
+    acquired: Option<VipAcquisition>,
     /// When this node ordered its guard process to remove the VIP's address. The VIP's next change
     /// of state clears it.
     release_ordered_at: Option<Time>,
@@ -75,7 +75,7 @@ struct VipHistory {
     awaited_client: Option<AwaitedClient>,
 }
 
-struct Acquired {
+struct VipAcquisition {
     transition: Transition,
     old_holder: Option<MemberId>,
     at: Time,
@@ -97,7 +97,7 @@ struct ConnectsAfterTakeover {
 
 /// A change of a VIP's holder, as this node has seen it.
 #[derive(Debug, PartialEq, Eq)]
-struct Move {
+struct HolderChange {
     old_holder: Option<MemberId>,
     vacant_since: Option<Time>,
 }
@@ -130,7 +130,7 @@ impl VipHistory {
     /// Records the VIP's current holder. Returns a move if that is another node than the last
     /// holder. Losing the holder (`None`) is no move, because the VIP is vacant for a moment in
     /// every takeover.
-    fn update_holder(&mut self, holder: Option<MemberId>, now: Time) -> Option<Move> {
+    fn update_holder(&mut self, holder: Option<MemberId>, now: Time) -> Option<HolderChange> {
         let before = if self.vacant_since.is_some() {
             None
         } else {
@@ -145,14 +145,14 @@ impl VipHistory {
         };
         let old_holder = self.holder.replace(holder);
         let vacant_since = self.vacant_since.take();
-        (old_holder != Some(holder)).then_some(Move {
+        (old_holder != Some(holder)).then_some(HolderChange {
             old_holder,
             vacant_since,
         })
     }
 }
 
-impl FailoverReport {
+impl FailoverReporter {
     pub(crate) fn new(config: &Config, node: &Identity, tracing: Option<Tracing>) -> Self {
         Self {
             cluster: config.cluster.name.clone(),
@@ -229,7 +229,7 @@ impl FailoverReport {
         Event::of_transition(&vip.name, &transition).emit();
         let release_ordered_at = vip.release_ordered_at.take();
         if transition.to == VipState::Active {
-            vip.acquired = Some(Acquired {
+            vip.acquired = Some(VipAcquisition {
                 transition,
                 old_holder: vip.holder,
                 at: now,
@@ -266,7 +266,7 @@ impl FailoverReport {
         let Some(history) = self.vips.get_mut(&vip) else {
             return;
         };
-        let Some(Acquired {
+        let Some(VipAcquisition {
             transition,
             old_holder,
             at,
@@ -449,7 +449,7 @@ fn accepted_connections(proxy: &Proxy) -> u64 {
 mod tests {
     use super::*;
     use crate::setup::example;
-    use chinthe_core::{Cause, Phases};
+    use chinthe_core::{Cause, TakeoverPhases};
     use chinthe_proxy::Plan;
 
     #[test]
@@ -465,7 +465,7 @@ mod tests {
             |_| {},
         );
         let proxy = proxy.expect("a proxy");
-        let mut report = FailoverReport::new(&config, &node, None);
+        let mut report = FailoverReporter::new(&config, &node, None);
         let phase = Duration::from_millis(1);
         let vip = &core.vips()[0];
         let term = vip.term();
@@ -477,7 +477,7 @@ mod tests {
             at: now,
             priority: 100,
             term,
-            phases: Some(Phases {
+            phases: Some(TakeoverPhases {
                 detect: phase,
                 elect: phase,
                 assign: phase,
@@ -518,7 +518,7 @@ mod tests {
         let mut vip = VipHistory::new("vi_1");
         assert_eq!(
             vip.update_holder(ha1, at(1)),
-            Some(Move {
+            Some(HolderChange {
                 old_holder: None,
                 vacant_since: None
             })
@@ -526,7 +526,7 @@ mod tests {
         assert_eq!(vip.update_holder(ha1, at(2)), None);
         assert_eq!(vip.update_holder(None, at(3)), None);
         assert_eq!(vip.update_holder(None, at(4)), None);
-        let moved = Move {
+        let moved = HolderChange {
             old_holder: ha1,
             vacant_since: Some(at(3)),
         };

@@ -40,7 +40,7 @@ const MAX_REFUSED: usize = 16;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Incidents {
-    refused: BTreeMap<IpAddr, Refused>,
+    refused: BTreeMap<IpAddr, RejectionPeriod>,
     /// For each service that has reached a connection limit: the client address that had most of
     /// the connections, if there was one.
     main_sources: BTreeMap<ServiceId, Option<Source>>,
@@ -74,7 +74,7 @@ pub(crate) struct Incidents {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Refused {
+struct RejectionPeriod {
     reject: Reject,
     since: Time,
     last: Time,
@@ -139,7 +139,7 @@ impl Incidents {
     /// Records that another member also holds a VIP that this node holds. Just after a pause of the
     /// control loop, this shows that the whole machine was paused: no node takes over an address
     /// for which the kernel still answers.
-    pub(crate) fn record_second_holder(&mut self, now: Time) {
+    pub(crate) fn record_split_brain_after_pause(&mut self, now: Time) {
         if self
             .resumed_at
             .is_some_and(|at| now.since(at) < AFTER_PAUSE)
@@ -149,7 +149,7 @@ impl Incidents {
     }
 
     /// Removes the incidents of VIPs and services that no longer exist.
-    pub(crate) fn remove_unconfigured(&mut self, core: &Core) {
+    pub(crate) fn remove_unconfigured_vips_and_services(&mut self, core: &Core) {
         self.foreign_hosts.retain(|id, _| core.vip(*id).is_some());
         self.probed.retain(|id, _| core.vip(*id).is_some());
         self.main_sources
@@ -214,7 +214,7 @@ impl Incidents {
         self.refused
             .retain(|_, refused| now.since(refused.last) < RECENT);
         if self.refused.len() < MAX_REFUSED || self.refused.contains_key(&from.ip()) {
-            let refused = self.refused.entry(from.ip()).or_insert(Refused {
+            let refused = self.refused.entry(from.ip()).or_insert(RejectionPeriod {
                 reject,
                 since: now,
                 last: now,
@@ -258,7 +258,7 @@ impl Incidents {
 
     /// Chooses the VIP to probe now for other machines that use its address. One probe is sent per
     /// second, and the `held` VIPs take turns.
-    pub(crate) fn next_conflict_probe(
+    pub(crate) fn next_vip_to_probe_for_conflict(
         &mut self,
         held: impl Iterator<Item = VipId>,
         now: Time,
@@ -348,7 +348,7 @@ mod tests {
         let mac = Mac([2; 6]);
         let mut incidents = Incidents::default();
         let probed: Vec<_> = (1..=4)
-            .map(|second| incidents.next_conflict_probe(vips.into_iter(), at(second)))
+            .map(|second| incidents.next_vip_to_probe_for_conflict(vips.into_iter(), at(second)))
             .collect();
         assert_eq!(
             probed,
@@ -360,15 +360,15 @@ mod tests {
             ]
         );
         assert_eq!(
-            incidents.next_conflict_probe(vips.into_iter(), at(4)),
+            incidents.next_vip_to_probe_for_conflict(vips.into_iter(), at(4)),
             None,
             "one question per second"
         );
         incidents.record_foreign_host(VipId(1), mac, at(4));
-        incidents.next_conflict_probe(vips.into_iter(), at(5));
+        incidents.next_vip_to_probe_for_conflict(vips.into_iter(), at(5));
         assert_eq!(incidents.conflicting_host_mac(VipId(1), at(30)), Some(mac));
-        incidents.next_conflict_probe(vips.into_iter(), at(31));
-        incidents.next_conflict_probe(vips.into_iter(), at(32));
+        incidents.next_vip_to_probe_for_conflict(vips.into_iter(), at(31));
+        incidents.next_vip_to_probe_for_conflict(vips.into_iter(), at(32));
         assert_eq!(
             incidents.conflicting_host_mac(VipId(1), at(32)),
             None,

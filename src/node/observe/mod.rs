@@ -25,12 +25,12 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use self::failovers::FailoverReport;
+use self::failovers::FailoverReporter;
 use self::incidents::Incidents;
 use self::publisher::StatusPublisher;
 use self::snapshot::{Snapshot, VipFacts};
-use self::systemd::Systemd;
-use self::throttle::Throttle;
+use self::systemd::SystemdNotifier;
+use self::throttle::LogThrottle;
 use self::timeline::Timeline;
 use crate::cluster::gossip_keys::wall_clock_unix_ms;
 use crate::cluster::state::ClusterState;
@@ -53,18 +53,18 @@ use chinthe_wire::{member_id, seal};
 pub(crate) struct Reporter {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) events: Timeline,
-    pub(crate) throttle: Throttle,
+    pub(crate) throttle: LogThrottle,
     pub(crate) incidents: Incidents,
-    pub(crate) failovers: FailoverReport,
+    pub(crate) failovers: FailoverReporter,
     pub(crate) status: StatusPublisher,
-    pub(crate) systemd: Systemd,
+    pub(crate) systemd: SystemdNotifier,
     pub(crate) started_at: Time,
 }
 
 /// The reporter's state that a new daemon inherits in an upgrade.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct SavedReport {
+pub(crate) struct SavedReporter {
     started_at: Time,
     /// When the state of each VIP last changed.
     changed_at: Vec<(VipId, Timestamp)>,
@@ -84,19 +84,19 @@ impl Reporter {
         Ok(Self {
             metrics: Arc::new(metrics),
             events,
-            throttle: Throttle::default(),
+            throttle: LogThrottle::default(),
             incidents: Incidents::default(),
-            failovers: FailoverReport::new(&node.config, &node.identity, tracing),
-            systemd: Systemd::start(summaries)?,
+            failovers: FailoverReporter::new(&node.config, &node.identity, tracing),
+            systemd: SystemdNotifier::start(summaries)?,
             status: StatusPublisher::default(),
             started_at: clock::now(),
         })
     }
 
     /// Saves the state that the reporter of a new daemon inherits.
-    pub(crate) fn save(&self, core: &Core) -> SavedReport {
+    pub(crate) fn save(&self, core: &Core) -> SavedReporter {
         let vips = core.vips().iter().map(VipInstance::id);
-        SavedReport {
+        SavedReporter {
             started_at: self.started_at,
             holder_changed_at: vips
                 .clone()
@@ -110,14 +110,14 @@ impl Reporter {
     }
 
     /// Restores the reporter's state after an upgrade. The core must have been restored first.
-    pub(crate) fn restore(&mut self, saved: SavedReport, core: &Core, now: Time) {
+    pub(crate) fn restore(&mut self, saved: SavedReporter, core: &Core, now: Time) {
         self.started_at = saved.started_at;
         self.events.inherit_events(saved.events);
         self.metrics.set_down(|id| {
             core.backend(id)
                 .is_some_and(|(_, one)| one.verdict() == Verdict::Down)
         });
-        self.status.restore_members(core, now);
+        self.status.mark_members_as_already_logged(core, now);
         for (vip, since) in saved.holder_changed_at {
             self.failovers.restore_holder_since(vip, since);
         }
@@ -129,7 +129,7 @@ impl Reporter {
 
     /// Logs the changes since the last call: which node holds each VIP, whether this node is ready,
     /// and which members have joined, died or left.
-    pub(crate) fn report_changes(
+    pub(crate) fn report_vip_and_member_changes(
         &mut self,
         core: &Core,
         node: &Node,
@@ -176,9 +176,9 @@ impl Reporter {
         let facts = |id| VipFacts {
             since: self.failovers.state_since(id),
             holder_since: self.failovers.holder_since(id),
-            is_present: guard.supervisor.has_addresses_of(id),
+            is_present: guard.supervisor.guard_has_addresses_of(id),
             knows_subnet: guard.has_route_to_subnet(id),
-            foreign_address: guard.foreign_address(id).map(str::to_owned),
+            foreign_address: guard.externally_added_vip_address(id).map(str::to_owned),
         };
         let main_source = |service| self.incidents.top_client_at_limit(service);
         let problems = services
@@ -237,7 +237,7 @@ impl Reporter {
 
     /// Counts a VIP's gratuitous ARP and neighbour advertisements in the metrics. `failed` is the
     /// number of IPv4 and of IPv6 addresses that could not be announced.
-    pub(crate) fn count_announcement(&self, vip: &Vip, failed: [u32; 2]) {
+    pub(crate) fn count_arp_and_nd_announcements(&self, vip: &Vip, failed: [u32; 2]) {
         let ipv6 = vip.ips().filter(IpAddr::is_ipv6).count();
         for (kind, all, failed) in [
             ("garp", vip.addresses.len() - ipv6, failed[0]),
@@ -388,7 +388,7 @@ impl Reporter {
                 ("arp", mac.to_string())
             }
             Claimant::Member(id) => {
-                self.incidents.record_second_holder(clock::now());
+                self.incidents.record_split_brain_after_pause(clock::now());
                 let member = core.members().get(id);
                 (
                     "advertisement",
@@ -457,7 +457,7 @@ impl Reporter {
                 let passes = |backend: &Backend| {
                     backend.admin_state() == AdminState::Ready
                         && backend.verdict() == Verdict::Up
-                        && !backend.fails_checks_and_clients()
+                        && !backend.fails_last_check_and_client_connects()
                 };
                 if core
                     .service(service)

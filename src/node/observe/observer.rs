@@ -14,10 +14,10 @@ use tokio::sync::watch;
 use super::decision_log::DecisionLog;
 use super::problem_watch::ProblemWatch;
 use super::problems;
-use super::publisher::Snapshots;
+use super::publisher::SnapshotReceiver;
 use super::snapshot::Snapshot;
 use super::traffic::TrafficWatch;
-use crate::cluster::connections::OwnConnections;
+use crate::cluster::connections::OwnConnectionCounts;
 use crate::cluster::gossip_keys;
 use chinthe_core::{Core, Verdict};
 use chinthe_privileged::clock;
@@ -33,16 +33,16 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 
 /// Builds the status from the driver's snapshots, on the background thread. The control loop never
 /// takes the lock of `history`.
-pub(crate) struct Observer {
-    snapshots: Snapshots,
+pub(crate) struct StatusObserver {
+    snapshots: SnapshotReceiver,
     /// A weak reference, because the proxy may end before the background thread.
     pub(crate) proxy: Weak<Proxy>,
-    history: Mutex<History>,
+    history: Mutex<ProblemHistory>,
 }
 
 /// The state that the search for problems keeps from one snapshot to the next.
 #[derive(Default)]
-struct History {
+struct ProblemHistory {
     traffic: TrafficWatch,
     problems: ProblemWatch,
     /// The node has run long enough to judge the cluster's health. Until then the status reports
@@ -50,8 +50,8 @@ struct History {
     knows_cluster: bool,
 }
 
-impl Observer {
-    pub(crate) fn new(snapshots: Snapshots, proxy: Weak<Proxy>) -> Self {
+impl StatusObserver {
+    pub(crate) fn new(snapshots: SnapshotReceiver, proxy: Weak<Proxy>) -> Self {
         Self {
             snapshots,
             proxy,
@@ -104,7 +104,7 @@ impl Observer {
         ));
         history
             .problems
-            .update_and_keep_lasting(found, snapshot.now)
+            .update_and_return_persistent(found, snapshot.now)
     }
 
     /// Runs until the control loop ends: searches each new snapshot for problems, logs them, and
@@ -117,8 +117,8 @@ impl Observer {
     ) {
         let mut snapshots = self.snapshots.clone();
         let mut logged = BTreeMap::new();
-        let mut down = Addresses::new();
-        let mut connections = OwnConnections::default();
+        let mut down = BackendAddresses::new();
+        let mut connections = OwnConnectionCounts::default();
         let mut decisions = DecisionLog::default();
         let mut published = Vec::new();
         while snapshots.changed().await.is_ok() {
@@ -158,11 +158,15 @@ impl Observer {
 
 /// The message text of each logged problem, by the problem's kind and subject (such as a VIP or a
 /// backend).
-type Messages = BTreeMap<(ProblemKind, Subject), String>;
+type ProblemMessages = BTreeMap<(ProblemKind, Subject), String>;
 
 /// Logs each problem that is not in `before`, with its hint, and each one in `before` that has
 /// ended. Returns the messages of the current problems, which are `before` in the next call.
-fn log_problem_changes(problems: &[Problem], node: &str, mut before: Messages) -> Messages {
+fn log_problem_changes(
+    problems: &[Problem],
+    node: &str,
+    mut before: ProblemMessages,
+) -> ProblemMessages {
     // Problems of these kinds are not logged here, because their beginning and end have log events
     // of their own.
     let has_events = |kind| {
@@ -171,7 +175,7 @@ fn log_problem_changes(problems: &[Problem], node: &str, mut before: Messages) -
             ProblemKind::NodeStarting | ProblemKind::BackendDown | ProblemKind::MemberLost
         )
     };
-    let mut present = Messages::new();
+    let mut present = ProblemMessages::new();
     for problem in problems {
         let kind = problem.kind();
         if !kind.degrades() || has_events(kind) {
@@ -199,7 +203,7 @@ fn log_problem_changes(problems: &[Problem], node: &str, mut before: Messages) -
 }
 
 /// A set of server addresses, each with the backend whose host name resolves to it.
-type Addresses = BTreeSet<(BackendName, SocketAddr)>;
+type BackendAddresses = BTreeSet<(BackendName, SocketAddr)>;
 
 /// For backends with a host name, emits an event for each resolved address that has gone down, and
 /// for each one that is up again. `before` has the addresses that were down at the last call.
@@ -207,9 +211,9 @@ type Addresses = BTreeSet<(BackendName, SocketAddr)>;
 fn emit_backend_address_events(
     problems: &[Problem],
     core: &Core,
-    mut before: Addresses,
-) -> Addresses {
-    let mut down = Addresses::new();
+    mut before: BackendAddresses,
+) -> BackendAddresses {
+    let mut down = BackendAddresses::new();
     for problem in problems {
         if let Problem::BackendDown {
             backend,

@@ -14,7 +14,11 @@ use chinthe_wire::service_id;
 
 /// Determines the outages of the services and VIPs, and stores them in `status`. `problems` has
 /// each problem with the name of the node that reports it.
-pub(super) fn set_outages(status: &mut Status, config: &Config, problems: &[(&str, &Problem)]) {
+pub(super) fn add_outages_to_status(
+    status: &mut Status,
+    config: &Config,
+    problems: &[(&str, &Problem)],
+) {
     if problems.is_empty() {
         return;
     }
@@ -43,7 +47,7 @@ pub(super) fn set_outages(status: &mut Status, config: &Config, problems: &[(&st
         let Some(configured) = config.vips.iter().find(|known| known.name == vip.name) else {
             continue;
         };
-        vip.is_vacant = is_vacant(vip, problems);
+        vip.is_vacant = is_reported_without_holder(vip, problems);
         vip.outages = local_program_outages(configured, config, vip, problems);
         for &(id, name) in &services {
             if configured.services.contains(&id)
@@ -69,7 +73,7 @@ pub(super) fn set_outages(status: &mut Status, config: &Config, problems: &[(&st
 
 /// Whether a VIP has no holder, and a node reports that as a problem. Nodes report it only when it
 /// lasts longer than the short gap that each move has.
-fn is_vacant(vip: &Vip, problems: &[(&str, &Problem)]) -> bool {
+fn is_reported_without_holder(vip: &Vip, problems: &[(&str, &Problem)]) -> bool {
     vip.holder.is_none()
         && problems.iter().any(|(_, problem)| match problem {
             Problem::VipWithoutHolder { vip: name, .. } => *name == vip.name,
@@ -99,7 +103,7 @@ fn local_program_outages(
         let name = local_port_name(*port);
         let gets_clients = |node: &str| vip.share_of(node) > 0.0;
         let mut outage = find_outage_at_vips(&name, &[vip], gets_clients, problems);
-        if outage.is_none() && lacks_listener(vip, *port, problems) {
+        if outage.is_none() && lacks_listener_on_serving_nodes(vip, *port, problems) {
             outage = Some(Outage::NoListener);
         }
         Some((name, outage?))
@@ -139,7 +143,7 @@ fn local_program_outages(
 }
 
 /// Whether each node that serves a VIP reports that no program listens at one of its `local_ports`.
-fn lacks_listener(vip: &Vip, port: u16, problems: &[(&str, &Problem)]) -> bool {
+fn lacks_listener_on_serving_nodes(vip: &Vip, port: u16, problems: &[(&str, &Problem)]) -> bool {
     serving_nodes(vip).all(|node| {
         problems.iter().any(|(seen_by, problem)| match problem {
             Problem::PathFails {

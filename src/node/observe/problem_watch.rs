@@ -15,7 +15,7 @@ impl ProblemWatch {
     /// Records the problems that were `found` now, and returns those that have lasted for the
     /// minimum time of their kind. While the node is starting, it returns only `NodeStarting` and
     /// missing listeners, which keep the start from finishing.
-    pub(crate) fn update_and_keep_lasting(
+    pub(crate) fn update_and_return_persistent(
         &mut self,
         mut found: Vec<Problem>,
         now: Time,
@@ -139,22 +139,22 @@ mod tests {
         let mut watch = ProblemWatch::default();
         let missing = Problem::MemberMissing { peer: peer("ha2") };
         assert_eq!(
-            watch.update_and_keep_lasting(vec![missing.clone()], at(1)),
+            watch.update_and_return_persistent(vec![missing.clone()], at(1)),
             []
         );
         assert_eq!(
-            watch.update_and_keep_lasting(vec![missing.clone()], at(5)),
+            watch.update_and_return_persistent(vec![missing.clone()], at(5)),
             []
         );
         assert_eq!(
             watch
-                .update_and_keep_lasting(vec![missing.clone()], at(6))
+                .update_and_return_persistent(vec![missing.clone()], at(6))
                 .len(),
             1
         );
-        assert_eq!(watch.update_and_keep_lasting(vec![], at(7)), []);
+        assert_eq!(watch.update_and_return_persistent(vec![], at(7)), []);
         assert_eq!(
-            watch.update_and_keep_lasting(vec![missing], at(8)),
+            watch.update_and_return_persistent(vec![missing], at(8)),
             [],
             "it has begun again"
         );
@@ -170,11 +170,11 @@ mod tests {
             is_address_answered: false,
         };
         assert_eq!(
-            watch.update_and_keep_lasting(vec![starting.clone(), vacant.clone()], at(1)),
+            watch.update_and_return_persistent(vec![starting.clone(), vacant.clone()], at(1)),
             [starting]
         );
         assert_eq!(
-            watch.update_and_keep_lasting(vec![vacant.clone()], at(2)),
+            watch.update_and_return_persistent(vec![vacant.clone()], at(2)),
             [vacant],
             "it has lasted since the start"
         );

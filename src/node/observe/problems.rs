@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::snapshot::{Snapshot, other_role_failure};
+use super::snapshot::{Snapshot, role_mismatch_check_failure};
 use super::traffic::TrafficWatch;
 use crate::cluster::gossip_keys::{member_clock_offset_ms, wall_clock_unix_ms};
 use crate::cluster::roster;
@@ -53,7 +53,7 @@ pub(crate) fn find_problems(
     counters: &Counters,
 ) -> Vec<Problem> {
     let config = &snapshot.node.config;
-    let mut search = Search {
+    let mut search = ProblemSearch {
         snapshot,
         traffic,
         counters,
@@ -80,14 +80,14 @@ pub(crate) fn find_problems(
     search.found
 }
 
-struct Search<'a> {
+struct ProblemSearch<'a> {
     snapshot: &'a Snapshot,
     traffic: &'a TrafficWatch,
     counters: &'a Counters,
     found: Vec<Problem>,
 }
 
-impl Search<'_> {
+impl ProblemSearch<'_> {
     fn find_node_problems(&mut self) {
         let Self {
             snapshot, found, ..
@@ -222,7 +222,7 @@ impl Search<'_> {
                         found.push(Problem::ConfigurationDiffers {
                             member: member(),
                             address,
-                            older: node_with_older_file(core, own_name, other.name()),
+                            older: node_with_older_config(core, own_name, other.name()),
                         });
                     }
                     if is_deaf {
@@ -251,7 +251,7 @@ impl Search<'_> {
             snapshot, found, ..
         } = self;
         let mut groups = BTreeMap::<_, Vec<_>>::new();
-        for (vip, missing) in snapshot.missing_spares() {
+        for (vip, missing) in snapshot.vips_without_spare_node() {
             groups.entry(missing).or_default().push(vip);
         }
         for (missing, vips) in groups {
@@ -440,7 +440,8 @@ impl Search<'_> {
             ineligibility.and_then(interface_fault)
         };
         let is_alone = core.members().alive_or_suspect(now).next().is_none();
-        self.found.extend(self.holder_problem(configured));
+        self.found
+            .extend(self.no_holder_or_split_brain_problem(configured));
         let found = &mut self.found;
         if own.state() == VipState::Active
             && let Some(&address) = own.added_addresses().first()
@@ -484,7 +485,7 @@ impl Search<'_> {
 
     /// The problem to report if a VIP has no holder, or has several (split brain). `None` if it has
     /// exactly one.
-    fn holder_problem(&self, configured: &config::Vip) -> Option<Problem> {
+    fn no_holder_or_split_brain_problem(&self, configured: &config::Vip) -> Option<Problem> {
         let Snapshot { core, now, .. } = self.snapshot;
         let id = configured.id;
         let Some(holder) = core.holder(id, *now) else {
@@ -748,8 +749,8 @@ impl Search<'_> {
         let works = |backend: &Backend| {
             let refuses = gets_clients && backend.keeps_refusing_clients(self.snapshot.now);
             backend.weight() > 0
-                && !backend.is_unchecked()
-                && !backend.fails_checks_and_clients()
+                && !backend.awaits_first_health_check()
+                && !backend.fails_last_check_and_client_connects()
                 && !refuses
         };
         let is_healthy = service.is_healthy();
@@ -783,7 +784,10 @@ impl Search<'_> {
             return false;
         }
         let pool = core.pool(service.id()).unwrap_or_default();
-        pool.is_full(|endpoint| self.traffic.is_full_since(endpoint, turned_away_at))
+        pool.is_full(|endpoint| {
+            self.traffic
+                .is_at_connection_limit_since(endpoint, turned_away_at)
+        })
     }
 
     /// Reports each backend that leaves connections without a reply, and the service too if all its
@@ -836,7 +840,7 @@ impl Search<'_> {
         if backend.admin_state() == AdminState::Ready && !belongs_elsewhere {
             let name = (service, backend).into();
             self.found
-                .push(match other_role_failure(configured, backend) {
+                .push(match role_mismatch_check_failure(configured, backend) {
                     Some(failure) if service.backends().iter().any(Backend::is_usable) => {
                         Problem::BackendUnavailable {
                             backend: name,
@@ -955,7 +959,7 @@ fn voter_problem(quorum: &Quorum, other: &Member) -> Option<Problem> {
     } else if other.voters().ids().is_empty() {
         // The member has `quorum = "none"`, which shows as another configuration.
         None
-    } else if !quorum.voters().is_compatible(other.voters()) {
+    } else if !quorum.voters().differs_by_at_most_one_node(other.voters()) {
         Some(Problem::VotersDiffer {
             member,
             is_listed: true,
@@ -975,7 +979,7 @@ fn interface_fault(ineligibility: Cause) -> Option<InterfaceFault> {
 }
 
 /// Which of two nodes has the older configuration file; `None` if that is unknown.
-fn node_with_older_file(core: &chinthe_core::Core, one: &str, other: &str) -> Option<String> {
+fn node_with_older_config(core: &chinthe_core::Core, one: &str, other: &str) -> Option<String> {
     if core.has_older_config(member_id(one), member_id(other)) {
         Some(one.to_owned())
     } else if core.has_older_config(member_id(other), member_id(one)) {

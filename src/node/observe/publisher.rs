@@ -17,7 +17,7 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// The channel on which other threads receive the control loop's latest snapshot. Its value is
 /// `None` before the first one.
-pub(crate) type Snapshots = watch::Receiver<Option<Arc<Snapshot>>>;
+pub(crate) type SnapshotReceiver = watch::Receiver<Option<Arc<Snapshot>>>;
 
 /// Publishes snapshots of the control loop's state for the status. It also logs when members join,
 /// die or leave, and when this node becomes ready.
@@ -35,13 +35,13 @@ pub(crate) struct StatusPublisher {
 }
 
 impl StatusPublisher {
-    pub(crate) fn subscribe(&self) -> Snapshots {
+    pub(crate) fn subscribe(&self) -> SnapshotReceiver {
         self.snapshots.subscribe()
     }
 
     /// After an upgrade, records the members as already logged, so that they don't appear to join
     /// again.
-    pub(crate) fn restore_members(&mut self, core: &Core, now: Time) {
+    pub(crate) fn mark_members_as_already_logged(&mut self, core: &Core, now: Time) {
         let members = core.members().iter();
         self.members
             .extend(members.map(|(id, member)| (id, (member.state(now), member.incarnation()))));
@@ -74,7 +74,7 @@ impl StatusPublisher {
     /// Logs when the node becomes ready or not ready. A stopping node doesn't log "not ready",
     /// because it has logged the stop.
     pub(crate) fn report_readiness(&mut self, core: &Core, node: &str, is_stopping: bool) {
-        let is_ready = core.is_ready() && !core.waits_to_vote();
+        let is_ready = core.is_ready() && !core.is_in_voting_delay_after_start();
         if std::mem::replace(&mut self.was_ready, is_ready) == is_ready {
             return;
         }

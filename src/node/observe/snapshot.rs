@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::cluster::connections::{self, Connections};
+use crate::cluster::connections::{self, ConnectionCounts};
 use crate::cluster::roster;
 use crate::cluster::state::ClusterState;
-use crate::observe::explanation::Explainer;
+use crate::observe::explanation::ElectionExplainer;
 use crate::observe::incidents::Incidents;
 use crate::observe::outages;
 use crate::observe::problem_watch::merge_cluster_problems;
@@ -17,9 +17,9 @@ use crate::services::path_checks;
 use crate::setup::Node;
 use chinthe_config::{self as config, Forward, Identity, Transport};
 use chinthe_core::{
-    AdminState, Backend, CheckFailure, Contribution, Core, Member, MemberId, MemberState,
-    NodeRecord, OverrideTarget, OverrideValue, Service, Shortage, Time, Tracked, Verdict, Views,
-    VipId,
+    AdminState, Backend, CheckFailure, Core, Member, MemberId, MemberState, MemberVerdicts,
+    NodeRecord, OverrideTarget, OverrideValue, PriorityContribution, Service, Shortage, Time,
+    Tracked, Verdict, VipId,
 };
 use chinthe_proxy::Counters;
 use chinthe_report::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
@@ -94,7 +94,7 @@ impl Snapshot {
             own.iter()
                 .map(|problem| (&*self.node.identity.name, problem)),
         );
-        let missing_spares = self.missing_spares();
+        let missing_spares = self.vips_without_spare_node();
         let with_spare = |configured| {
             let mut vip = self.vip_status(configured, &published)?;
             vip.missing_spare = missing_spares.get(&vip.name).cloned();
@@ -144,7 +144,7 @@ impl Snapshot {
                 accept_pauses: counters.accept_pauses,
             },
         };
-        outages::set_outages(&mut status, config, &problems);
+        outages::add_outages_to_status(&mut status, config, &problems);
         status
     }
 
@@ -165,7 +165,7 @@ impl Snapshot {
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        self.core.is_ready() && !self.core.waits_to_vote()
+        self.core.is_ready() && !self.core.is_in_voting_delay_after_start()
     }
 
     /// The conditions that this node must meet to be ready, such as open listeners, each with its
@@ -184,7 +184,7 @@ impl Snapshot {
             ("cluster state".into(), core.is_ready()),
         ];
         if core.quorum().is_some() {
-            conditions.push(("voting".into(), !core.waits_to_vote()));
+            conditions.push(("voting".into(), !core.is_in_voting_delay_after_start()));
         }
         conditions
     }
@@ -249,7 +249,7 @@ impl Snapshot {
 
     /// The VIPs that would no longer be served if one more node failed, by name. Each has the nodes
     /// on which it depends, and the reason why no other node could take over.
-    pub(super) fn missing_spares(&self) -> BTreeMap<String, MissingSpare> {
+    pub(super) fn vips_without_spare_node(&self) -> BTreeMap<String, MissingSpare> {
         let config = &self.node.config;
         let cluster = &config.cluster;
         let spares = self.core.node_order(self.now);
@@ -349,7 +349,7 @@ impl Snapshot {
         candidates
     }
 
-    fn explainer(&self) -> Explainer<'_> {
+    fn explainer(&self) -> ElectionExplainer<'_> {
         let Self {
             core,
             node:
@@ -361,7 +361,7 @@ impl Snapshot {
             ..
         } = self;
         let now = self.now;
-        Explainer {
+        ElectionExplainer {
             core,
             config,
             identity,
@@ -456,7 +456,7 @@ impl Snapshot {
     fn vip_status(
         &self,
         vip: &config::Vip,
-        published: &BTreeMap<&str, Connections>,
+        published: &BTreeMap<&str, ConnectionCounts>,
     ) -> Option<status::Vip> {
         let core = &self.core;
         let election = core.vip(vip.id)?;
@@ -584,10 +584,10 @@ impl Snapshot {
                 Tracked::Check(_) => "check",
             };
             let weight = match self.core.tracked_contribution(vip.id, track.what) {
-                Some(Contribution::Points(points)) => points,
+                Some(PriorityContribution::Points(points)) => points,
                 // A track with weight 0 adds no points. Its failure excludes the node from the
                 // election instead, as in keepalived.
-                Some(Contribution::Ineligible) | None => 0,
+                Some(PriorityContribution::Ineligible) | None => 0,
             };
             status::Track {
                 kind: kind.into(),
@@ -602,7 +602,7 @@ impl Snapshot {
         &self,
         counters: &Counters,
         own: &[Problem],
-        others: &Connections,
+        others: &ConnectionCounts,
     ) -> Vec<status::Service> {
         let config = &self.node.config;
         let own: BTreeSet<_> = own.iter().collect();
@@ -627,7 +627,7 @@ impl Snapshot {
         &self,
         service: &config::Service,
         counters: &Counters,
-        others: &Connections,
+        others: &ConnectionCounts,
         own: &BTreeSet<&Problem>,
     ) -> Option<status::Service> {
         let backends = service
@@ -669,7 +669,7 @@ impl Snapshot {
         configured: &config::Backend,
         position: usize,
         counters: &Counters,
-        others: &Connections,
+        others: &ConnectionCounts,
         own: &BTreeSet<&Problem>,
     ) -> Option<status::Backend> {
         let id = configured.id;
@@ -677,7 +677,7 @@ impl Snapshot {
         let views = self.backend_health_views(backend);
         let lost_on = self
             .core
-            .nodes_that_lost_backend(service, position, self.now);
+            .nodes_cut_off_from_backend(service, position, self.now);
         let drained = backend.is_drained_by_agent().then(|| {
             let source = if configured.check.agent.is_some() {
                 "agent"
@@ -698,7 +698,7 @@ impl Snapshot {
             reason: backend.failure().map(ToString::to_string).or(drained),
             down_since: (backend.verdict() == Verdict::Down)
                 .then_some(self.metrics.backend(id)?.changed_at()),
-            has_other_role: other_role_failure(configured, backend).is_some(),
+            has_other_role: role_mismatch_check_failure(configured, backend).is_some(),
             admin: backend.admin_state(),
             agreed: views.majority_verdict(),
             views: views
@@ -731,7 +731,7 @@ impl Snapshot {
 
     /// Whether a backend is up or down according to each node's own health checks. Includes this
     /// node and the members that are running.
-    pub(super) fn backend_health_views(&self, backend: &Backend) -> Views {
+    pub(super) fn backend_health_views(&self, backend: &Backend) -> MemberVerdicts {
         backend
             .member_verdicts()
             .filter_members(|id| self.core.is_node_running(id, self.now))
@@ -791,7 +791,7 @@ fn endpoint_statuses(backend: &Backend) -> Vec<status::Endpoint> {
 
 /// The check failure of a backend that is down only because it has another role than its check
 /// tests for, such as a database replica in a service for the primary.
-pub(super) fn other_role_failure<'a>(
+pub(super) fn role_mismatch_check_failure<'a>(
     configured: &config::Backend,
     backend: &'a Backend,
 ) -> Option<&'a CheckFailure> {

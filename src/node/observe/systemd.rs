@@ -24,7 +24,7 @@ const TICK: Duration = Duration::from_millis(200);
 const LONGEST_SILENCE: Duration = Duration::from_secs(2);
 
 /// The control loop's handle for the thread that reports to systemd.
-pub(crate) struct Systemd {
+pub(crate) struct SystemdNotifier {
     /// The channel that wakes the `systemd` thread. Each message carries whether the node is
     /// stopping. `None` if systemd expects no reports.
     ticks: Option<SyncSender<bool>>,
@@ -32,7 +32,7 @@ pub(crate) struct Systemd {
     was_stopping: bool,
 }
 
-impl Systemd {
+impl SystemdNotifier {
     pub(crate) fn start(summaries: watch::Receiver<Summary>) -> io::Result<Self> {
         let mut ticks = None;
         if env::var_os("NOTIFY_SOCKET").is_some() {

@@ -33,7 +33,7 @@ pub(crate) struct TrafficWatch {
     pub(crate) shortage_at: Option<Time>,
     shortages: u64,
     /// For each backend address, the latest connections in a row to which it has not replied.
-    silences: BTreeMap<EndpointId, Silence>,
+    silences: BTreeMap<EndpointId, UnansweredConnections>,
     /// For each backend to which a connect has ever failed for lack of a free source port: the
     /// number of such failures, and the time of the last one.
     port_shortages: BTreeMap<BackendId, (u64, Time)>,
@@ -116,7 +116,7 @@ impl TrafficWatch {
 
     /// Whether a backend's address is at its connection limit, and has been without a break since
     /// `time`.
-    pub(crate) fn is_full_since(&self, endpoint: EndpointId, time: Time) -> bool {
+    pub(crate) fn is_at_connection_limit_since(&self, endpoint: EndpointId, time: Time) -> bool {
         self.occupied
             .get(&endpoint)
             .is_some_and(|(_, since)| *since <= time)
@@ -152,27 +152,27 @@ impl TrafficWatch {
 /// proxy's count at the last update. `period` has those since the last reset, which decide whether
 /// the address is reported as silent.
 #[derive(Debug, Default)]
-struct Silence {
+struct UnansweredConnections {
     streak: UnansweredStreak,
-    period: Option<Period>,
+    period: Option<UnansweredPeriod>,
 }
 
 /// A number of unanswered connections, with the times of the first and the last one.
 #[derive(Debug, Clone, Copy)]
-struct Period {
+struct UnansweredPeriod {
     connections: u64,
     first: Time,
     last: Time,
 }
 
-impl Silence {
+impl UnansweredConnections {
     fn update(&mut self, streak: UnansweredStreak, now: Time) {
         if streak.number != self.streak.number {
             *self = Self::default();
         }
         let connections = streak.connections.saturating_sub(self.streak.connections);
         if connections > 0 {
-            let period = self.period.get_or_insert(Period {
+            let period = self.period.get_or_insert(UnansweredPeriod {
                 connections: 0,
                 first: now,
                 last: now,

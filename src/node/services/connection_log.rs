@@ -35,7 +35,7 @@ const LAST_LINES: Duration = Duration::from_secs(1);
 /// The queue of the connection log, and the thread that writes it. Dropping this writes the
 /// remaining records.
 #[derive(Debug)]
-pub(crate) struct ConnectionWriter {
+pub(crate) struct ConnectionLogWriter {
     /// The sending end of the queue. `None` only during `drop`, which closes it to end the thread.
     records: Option<SyncSender<Box<ConnectionRecord>>>,
     missing: Arc<AtomicU64>,
@@ -43,12 +43,12 @@ pub(crate) struct ConnectionWriter {
 }
 
 /// Starts the thread that writes the connection log.
-pub(crate) fn start_writer_thread(
+pub(crate) fn start_connection_log_thread(
     syslog: Option<SocketAddr>,
     facility: chinthe_config::Facility,
     node: &str,
     lines: LineWriter,
-) -> io::Result<ConnectionWriter> {
+) -> io::Result<ConnectionLogWriter> {
     let lines = Lines::new(
         lines,
         syslog
@@ -62,14 +62,14 @@ pub(crate) fn start_writer_thread(
     let thread = thread::Builder::new()
         .name("connections".into())
         .spawn(write)?;
-    Ok(ConnectionWriter {
+    Ok(ConnectionLogWriter {
         records: Some(sender),
         missing,
         thread: Some(thread),
     })
 }
 
-impl ConnectionWriter {
+impl ConnectionLogWriter {
     /// Queues the record of a finished connection. Never blocks: if the queue is full, the record
     /// is dropped, and the log says how many are missing.
     pub(crate) fn add(&self, record: Box<ConnectionRecord>) {
@@ -80,7 +80,7 @@ impl ConnectionWriter {
     }
 }
 
-impl Drop for ConnectionWriter {
+impl Drop for ConnectionLogWriter {
     fn drop(&mut self) {
         self.records = None;
         let deadline = Instant::now() + LAST_LINES;
@@ -287,7 +287,7 @@ mod tests {
     #[test]
     fn records_that_do_not_fit_are_counted_and_never_block() {
         let (sender, records) = mpsc::sync_channel(1);
-        let log = ConnectionWriter {
+        let log = ConnectionLogWriter {
             records: Some(sender),
             missing: Arc::default(),
             thread: None,

@@ -10,16 +10,16 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use crate::setup::is_held_here;
-use crate::upgrade::{Purpose, Sockets};
+use crate::upgrade::{HandoverSockets, SocketPurpose};
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_config::{Config, Failure, Service};
-use chinthe_core::forwarder_watchdog::Watch;
+use chinthe_core::forwarder_watchdog::ForwarderWatchdog;
 use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
 use chinthe_privileged::forwarding::{
-    Admission, Count, DesiredState, DroppingChain, ForwardFirewall, Forwarder, ForwarderReport,
-    ForwarderState, Frontend, Missing, Order,
+    Admission, BackendConnectionCount, DesiredState, DroppingChain, ForwardFirewall, Forwarder,
+    ForwarderReport, ForwarderState, ForwardingObstacle, Frontend, Order,
 };
-use chinthe_privileged::guard::SpareOwner;
+use chinthe_privileged::guard::SpareTableOwner;
 use chinthe_privileged::launcher::{Launcher, Role};
 use chinthe_proxy::{Forwarded, Pool};
 use chinthe_report::status::{self, Problem};
@@ -45,9 +45,9 @@ const CLOSED_STEP: Duration = Duration::from_secs(5);
 /// The recently closed connections from one service address to one backend, counted in time buckets
 /// of `CLOSED_STEP`. Each entry has a bucket's start time and its count, the oldest first.
 #[derive(Default)]
-struct Closed(VecDeque<(Time, u64)>);
+struct RecentlyClosedConnections(VecDeque<(Time, u64)>);
 
-impl Closed {
+impl RecentlyClosedConnections {
     fn add(&mut self, count: u64, now: Time) {
         match self.0.back_mut() {
             Some((since, sum)) if now.since(*since) < CLOSED_STEP => *sum += count,
@@ -80,16 +80,16 @@ pub(super) struct CrowdedBackend {
 /// with `forward = "kernel"`. It has the state that the forwarder should set up, and the state that
 /// it has reported.
 #[derive(Default)]
-pub(crate) struct Forwarding {
+pub(crate) struct KernelForwarding {
     forwarder: Option<Forwarder>,
     /// The netlink socket that owns the spare nftables table, a copy of the forwarding rules that
     /// stays in force if the forwarder process dies. `None` while no service needs the rules, or if
     /// the kernel has no firewall.
-    spare_owner: Option<SpareOwner>,
+    spare_owner: Option<SpareTableOwner>,
     /// A forwarder that was ordered to stop, and the deadline at which it is killed. The next
     /// forwarder starts only after it has ended.
     stopping: Option<(Forwarder, Time)>,
-    pub(crate) watch: Watch,
+    pub(crate) watch: ForwarderWatchdog,
     /// The earliest time at which the next forwarder process may be started.
     start_at: Time,
     /// The state that the forwarder process has to set up in the kernel: the service addresses with
@@ -111,7 +111,7 @@ pub(crate) struct Forwarding {
     pub(super) begun: Forwarded,
     /// The recently closed forwarded connections, by service address and backend address. They
     /// still occupy SNAT ports.
-    closed: BTreeMap<(SocketAddr, SocketAddr), Closed>,
+    closed: BTreeMap<(SocketAddr, SocketAddr), RecentlyClosedConnections>,
     /// The addresses of all nodes with which this daemon has ever replicated conntrack entries. A
     /// backend at one of them gets no forwarded clients.
     nodes: BTreeSet<IpAddr>,
@@ -127,7 +127,7 @@ pub(crate) struct Forwarding {
     obstructions: BTreeMap<(ServiceId, String), Admission>,
 }
 
-impl Forwarding {
+impl KernelForwarding {
     /// Creates the handle without starting a forwarder process. `instance` is the number that
     /// distinguishes this daemon from others in the same network namespace.
     pub(crate) fn new(instance: u8) -> Self {
@@ -264,7 +264,7 @@ impl Forwarding {
 
     /// Whether the kernel needs forwarding rules: for a configured service, or for a service
     /// address that a reload has just removed and whose rules stay for a short time.
-    pub(crate) fn has_rules(&self) -> bool {
+    pub(crate) fn needs_kernel_rules(&self) -> bool {
         !self.desired.frontends.is_empty()
     }
 
@@ -282,7 +282,7 @@ impl Forwarding {
     /// Records which VIPs this node holds. Returns whether they have changed, and with them the
     /// [connection counts](Self::connection_counts), which cover only held VIPs.
     pub(crate) fn update_held_vips(&mut self, core: &Core, config: &Config) -> bool {
-        if !self.has_rules() {
+        if !self.needs_kernel_rules() {
             return false;
         }
         let held = config
@@ -310,7 +310,7 @@ impl Forwarding {
             // retired ones first.
             self.remove_unconfigured_frontends();
         }
-        if !self.has_rules() {
+        if !self.needs_kernel_rules() {
             // Close the daemon's copy of this socket before the forwarder stops. Closing the last
             // copy waits for the kernel, and the control loop must not wait.
             self.spare_owner = None;
@@ -342,7 +342,7 @@ impl Forwarding {
         if self.forwarder.is_none() && self.stopping.is_none() && now >= self.start_at {
             self.watch.restart_timeout(now);
             self.start_at = now + RESTART_INTERVAL;
-            self.spare_owner = self.spare_owner.take().or_else(SpareOwner::open);
+            self.spare_owner = self.spare_owner.take().or_else(SpareTableOwner::open);
             match Forwarder::start(launcher, self.spare_owner.as_ref()) {
                 Ok(forwarder) => self.forwarder = Some(forwarder),
                 Err(error) => Event::ForwarderLost {
@@ -437,8 +437,8 @@ impl Forwarding {
 
     /// Records how many forwarded connections have closed since the forwarder's previous report:
     /// those that were open then or have begun since, minus those that are open in `counts`.
-    fn record_closed_connections(&mut self, counts: &[Count], now: Time) {
-        let key = |count: &Count| (count.frontend, count.backend);
+    fn record_closed_connections(&mut self, counts: &[BackendConnectionCount], now: Time) {
+        let key = |count: &BackendConnectionCount| (count.frontend, count.backend);
         let before = self.state.counts.iter();
         let mut closed: BTreeMap<_, _> = before.map(|count| (key(count), count.open)).collect();
         for count in counts {
@@ -466,7 +466,7 @@ impl Forwarding {
 
     fn initial_state() -> ForwarderState {
         ForwarderState {
-            missing: Some(Missing::starting()),
+            missing: Some(ForwardingObstacle::forwarder_still_starting()),
             ..ForwarderState::default()
         }
     }
@@ -480,7 +480,7 @@ impl Forwarding {
 
     /// Returns the progress of the bulk syncs of conntrack entries between nodes as an input for
     /// the core, if it has changed since the last call.
-    pub(crate) fn take_bulk_sync_change(&mut self) -> Option<Input> {
+    pub(crate) fn take_conntrack_sync_progress(&mut self) -> Option<Input> {
         let transfers = self.is_needed().then_some(&self.state.transfers);
         (transfers != self.reported.as_ref()).then(|| {
             self.reported = transfers.cloned();
@@ -490,7 +490,7 @@ impl Forwarding {
 
     /// The forwarder's connection counts for the VIPs that this node holds now. The daemon filters
     /// them itself, because a busy forwarder notices a move seconds later.
-    fn counts_of_held_vips(&self) -> impl Iterator<Item = &Count> {
+    fn connection_counts_of_held_vips(&self) -> impl Iterator<Item = &BackendConnectionCount> {
         self.state
             .counts
             .iter()
@@ -501,7 +501,7 @@ impl Forwarding {
     /// node, and how many are open at the VIPs that this node holds.
     pub(crate) fn connection_counts(&self) -> Forwarded {
         let mut counts = self.begun.clone();
-        for count in self.counts_of_held_vips() {
+        for count in self.connection_counts_of_held_vips() {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
                 counts.0.entry(*owner).or_default().open += count.open;
             }
@@ -526,7 +526,7 @@ impl Forwarding {
                 .as_ref()
                 .map(|missing| missing.reason.clone()),
             replicas: sum_open_connections(self.state.counts.iter())
-                - sum_open_connections(self.counts_of_held_vips()),
+                - sum_open_connections(self.connection_counts_of_held_vips()),
             unconfirmed: self.state.unconfirmed,
             delay_microseconds: self.state.delay.as_micros() as u64,
         })
@@ -536,13 +536,15 @@ impl Forwarding {
         if !self.is_needed() {
             return Vec::new();
         }
-        let missing =
-            self.state
-                .missing
-                .iter()
-                .map(|Missing { reason, hint }| Problem::ForwardingMissing {
+        let missing = self
+            .state
+            .missing
+            .iter()
+            .map(
+                |ForwardingObstacle { reason, hint }| Problem::ForwardingMissing {
                     failure: Failure::new(reason, hint),
-                });
+                },
+            );
         let unconfined = self
             .state
             .unconfined
@@ -640,9 +642,9 @@ impl Forwarding {
 
     /// For an upgrade, adds a copy of one socket to the `sockets` for the new daemon: the netlink
     /// socket that owns the spare nftables table, a backup of the forwarding rules.
-    pub(crate) fn copy_sockets(&self, sockets: &mut Sockets) -> io::Result<()> {
-        if let Some(SpareOwner(socket)) = &self.spare_owner {
-            sockets.add_copy(Purpose::SpareOwner(Role::Forwarder), socket)?;
+    pub(crate) fn copy_sockets(&self, sockets: &mut HandoverSockets) -> io::Result<()> {
+        if let Some(SpareTableOwner(socket)) = &self.spare_owner {
+            sockets.add_copy(SocketPurpose::SpareOwner(Role::Forwarder), socket)?;
         }
         Ok(())
     }
@@ -650,10 +652,10 @@ impl Forwarding {
     /// In an upgrade, takes over the socket that owns the spare nftables table. That table is a
     /// copy of the forwarding rules that survives `nft flush ruleset`, and the kernel removes it
     /// when its socket closes.
-    pub(crate) fn inherit_sockets(&mut self, sockets: &mut Sockets) {
+    pub(crate) fn inherit_sockets(&mut self, sockets: &mut HandoverSockets) {
         self.spare_owner = sockets
-            .take(&Purpose::SpareOwner(Role::Forwarder))
-            .map(SpareOwner);
+            .take(&SocketPurpose::SpareOwner(Role::Forwarder))
+            .map(SpareTableOwner);
     }
 
     /// Ends the forwarder, and waits until it has removed its rules.
@@ -666,7 +668,7 @@ impl Forwarding {
 }
 
 /// The total number of open connections in `counts`.
-fn sum_open_connections<'a>(counts: impl Iterator<Item = &'a Count>) -> u64 {
+fn sum_open_connections<'a>(counts: impl Iterator<Item = &'a BackendConnectionCount>) -> u64 {
     counts.map(|count| count.open).sum()
 }
 
@@ -729,7 +731,7 @@ mod tests {
                 Time::ZERO,
             );
         }
-        let mut forwarding = Forwarding::new(1);
+        let mut forwarding = KernelForwarding::new(1);
         forwarding.recompute_desired_state(&core, &config, &identity.name);
         let backends: Vec<SocketAddr> = [
             "198.51.100.1:8080",
@@ -775,7 +777,7 @@ mod tests {
             },
             Time::ZERO,
         );
-        let mut forwarding = Forwarding::new(1);
+        let mut forwarding = KernelForwarding::new(1);
         forwarding.recompute_desired_state(&core, &config, &identity.name);
         for (open, is_held, expected) in [
             (19_999, true, false),
@@ -783,7 +785,7 @@ mod tests {
             (20_000, false, false),
         ] {
             forwarding.desired.held = is_held.then_some(frontend.ip()).into_iter().collect();
-            let own = Count {
+            let own = BackendConnectionCount {
                 frontend,
                 backend,
                 open,
@@ -791,7 +793,7 @@ mod tests {
             };
             let counts = vec![
                 own,
-                Count {
+                BackendConnectionCount {
                     frontend: "192.0.2.69:54".parse().unwrap(),
                     open: 20_000,
                     ..own
@@ -818,7 +820,7 @@ mod tests {
     fn a_closed_connection_keeps_its_source_port_for_two_minutes_and_counts_once() {
         let frontend: SocketAddr = "192.0.2.69:80".parse().unwrap();
         let backend = "198.51.100.1:80".parse().unwrap();
-        let mut forwarding = Forwarding::new(1);
+        let mut forwarding = KernelForwarding::new(1);
         forwarding.desired.held.insert(frontend.ip());
         for (second, begun, open, expected) in [
             (0, 30_000, 30_000, false),
@@ -831,7 +833,7 @@ mod tests {
             let owner = (ServiceId(1), BackendId(1));
             forwarding.owners.insert((frontend, backend), owner);
             let state = ForwarderState {
-                counts: vec![Count {
+                counts: vec![BackendConnectionCount {
                     frontend,
                     backend,
                     open,
@@ -853,13 +855,13 @@ mod tests {
         let frontend = "192.0.2.69:80".parse().unwrap();
         let backend = "198.51.100.1:80".parse().unwrap();
         let owner = (ServiceId(1), BackendId(1));
-        let mut forwarding = Forwarding::new(1);
+        let mut forwarding = KernelForwarding::new(1);
         forwarding.owners.insert((frontend, backend), owner);
         forwarding.desired.held.insert(SocketAddr::ip(&frontend));
         let mut report = |counts: &[(u64, u64)]| {
             let counts = counts
                 .iter()
-                .map(|&(begun, open)| Count {
+                .map(|&(begun, open)| BackendConnectionCount {
                     frontend,
                     backend,
                     open,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use crate::setup::listeners::{self, Failures, Listener, Opened};
+use crate::setup::listeners::{self, Listener, ListenerFailures, OpenedListeners};
 use crate::setup::ports::Ports;
 use chinthe_config::Config;
 use chinthe_core::Time;
@@ -22,15 +22,15 @@ pub(crate) struct ProxyListeners {
     open: BTreeSet<Listener>,
     /// The configured listeners that could not be opened, each with the error. Another program can
     /// take a port between a crash and the next daemon.
-    pub(super) failures: Failures,
+    pub(super) failures: ListenerFailures,
     /// The thread that tries to open the missing listeners. Opening one can block on the launcher,
     /// the privileged parent process, and the control loop must not block.
-    thread: Option<JoinHandle<(Opened, Failures)>>,
+    thread: Option<JoinHandle<(OpenedListeners, ListenerFailures)>>,
     retry_at: Time,
 }
 
 impl ProxyListeners {
-    pub(crate) fn new(config: &Config, failures: Failures) -> Self {
+    pub(crate) fn new(config: &Config, failures: ListenerFailures) -> Self {
         Self {
             configured: listeners::configured_listeners(config).collect(),
             failures,
@@ -50,7 +50,7 @@ impl ProxyListeners {
     }
 
     /// The configured ports that could not be opened.
-    pub(crate) fn missing_ports(&self) -> Ports {
+    pub(crate) fn ports_that_failed_to_open(&self) -> Ports {
         self.configured
             .difference(&self.open)
             .map(Listener::transport_and_address)
@@ -66,7 +66,7 @@ impl ProxyListeners {
     /// listener that is no longer configured stays open if `keep` returns true for it.
     pub(crate) fn reconcile(
         &mut self,
-        opened: Opened,
+        opened: OpenedListeners,
         workers: usize,
         keep: impl Fn(&Listener) -> bool,
     ) -> proxy::Listeners {
@@ -106,7 +106,7 @@ impl ProxyListeners {
         config: &Config,
         launcher: &Arc<Launcher>,
         now: Time,
-    ) -> Option<Opened> {
+    ) -> Option<OpenedListeners> {
         if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
             let (opened, mut failures) = thread.join().ok()?;
             // A reload may have removed or opened some of these listeners while the thread ran.
@@ -154,13 +154,20 @@ mod tests {
             ..ProxyListeners::default()
         };
         listeners.set_config(&example::node().0);
-        assert_eq!(listeners.reconcile(Opened::new(), 1, |_| true).closed, []);
+        assert_eq!(
+            listeners
+                .reconcile(OpenedListeners::new(), 1, |_| true)
+                .closed,
+            []
+        );
         assert_eq!(
             listeners.configured_or_open().len(),
             2,
             "a listener that is kept is still in use"
         );
-        let closed = listeners.reconcile(Opened::new(), 1, |_| false).closed;
+        let closed = listeners
+            .reconcile(OpenedListeners::new(), 1, |_| false)
+            .closed;
         assert_eq!(
             closed,
             [(

@@ -15,12 +15,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::forwarding::Forwarding;
+use self::forwarding::KernelForwarding;
 use self::listeners::ProxyListeners;
-use self::path_checks::Paths;
-use self::worker_watch::WorkerWatch;
+use self::path_checks::PathCheckDiagnosis;
+use self::worker_watch::ProxyWorkerWatch;
 use crate::setup::Node;
-use crate::setup::listeners::{Listener, Opened};
+use crate::setup::listeners::{Listener, OpenedListeners};
 use crate::trial::ClientHistory;
 use crate::upgrade::OldDaemons;
 use chinthe_config::{Forward, Transport};
@@ -50,9 +50,9 @@ const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Services {
     pub(crate) proxy: Arc<Proxy>,
     pub(crate) listeners: ProxyListeners,
-    pub(crate) workers: WorkerWatch,
-    pub(crate) forwarding: Forwarding,
-    pub(crate) paths: Paths,
+    pub(crate) workers: ProxyWorkerWatch,
+    pub(crate) forwarding: KernelForwarding,
+    pub(crate) paths: PathCheckDiagnosis,
     pub(crate) old_daemons: OldDaemons,
     pub(crate) clients: ClientHistory,
     clients_due: Time,
@@ -67,7 +67,7 @@ pub(crate) struct Services {
     may_update_pools_at: Time,
     /// Whether this node's shares of the backends' `max_connections` have changed, or an old daemon
     /// may have reported its load, so that
-    /// [`distribute_backend_shares`](Self::distribute_backend_shares) has to run.
+    /// [`split_backend_limits_among_daemons`](Self::split_backend_limits_among_daemons) has to run.
     pub(crate) has_outdated_shares: bool,
     /// Whether the core has asked for the number of clients at each backend, and still waits for
     /// the reply, [`Input::BackendLoads`].
@@ -75,15 +75,19 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    pub(crate) fn new(proxy: Proxy, listeners: ProxyListeners, forwarding: Forwarding) -> Self {
+    pub(crate) fn new(
+        proxy: Proxy,
+        listeners: ProxyListeners,
+        forwarding: KernelForwarding,
+    ) -> Self {
         // The limits belong to the cluster, so the proxy has no part of them until the core has decided.
         proxy.set_shares(BackendShares::new());
         Self {
             proxy: Arc::new(proxy),
             listeners,
-            workers: WorkerWatch::default(),
+            workers: ProxyWorkerWatch::default(),
             forwarding,
-            paths: Paths::default(),
+            paths: PathCheckDiagnosis::default(),
             old_daemons: OldDaemons::default(),
             clients: ClientHistory::default(),
             clients_due: Time::ZERO,
@@ -98,14 +102,20 @@ impl Services {
 
     /// Applies the configuration of `node` to the proxy and to the kernel's forwarding. `opened`
     /// has the sockets of the listeners that this configuration adds.
-    pub(crate) fn apply_config(&mut self, opened: Opened, core: &Core, node: &Node, now: Time) {
+    pub(crate) fn apply_config(
+        &mut self,
+        opened: OpenedListeners,
+        core: &Core,
+        node: &Node,
+        now: Time,
+    ) {
         self.overlap_until = Some(now + OVERLAP);
         self.listeners.set_config(&node.config);
         self.reconfigure_proxy(opened, core, node);
         self.update_backend_pools(core, node);
     }
 
-    fn reconfigure_proxy(&mut self, opened: Opened, core: &Core, node: &Node) {
+    fn reconfigure_proxy(&mut self, opened: OpenedListeners, core: &Core, node: &Node) {
         let services = &node.config.services;
         let is_forwarded = |listener: &Listener| {
             node.config
@@ -158,11 +168,13 @@ impl Services {
     /// Divides this node's shares of the backends' `max_connections` between the proxy and the old
     /// daemons that still run after an upgrade. Returns the number of clients at each backend as an
     /// input, if the core has asked for it.
-    pub(crate) fn distribute_backend_shares(&mut self, core: &Core) -> Option<Input> {
+    pub(crate) fn split_backend_limits_among_daemons(&mut self, core: &Core) -> Option<Input> {
         if !self.has_outdated_shares && !self.owes_loads {
             return None;
         }
-        let loads = self.old_daemons.divide_backend_shares(core, &self.proxy)?;
+        let loads = self
+            .old_daemons
+            .split_backend_limits_among_daemons(core, &self.proxy)?;
         self.has_outdated_shares = false;
         std::mem::take(&mut self.owes_loads).then_some(Input::BackendLoads(loads))
     }
@@ -192,7 +204,7 @@ impl Services {
         {
             self.forwarding.remove_unconfigured_frontends();
             if self.listeners.has_open_unconfigured_listener() {
-                self.reconfigure_proxy(Opened::new(), core, node);
+                self.reconfigure_proxy(OpenedListeners::new(), core, node);
             }
         }
         if let Some(opened) = self
@@ -206,7 +218,7 @@ impl Services {
         let has_reports = self.old_daemons.read_reports_if_due(now);
         self.has_outdated_shares |= has_reports;
         if has_reports || has_moved {
-            self.has_outdated_pools |= self.old_daemons.has_daemon_without_pools();
+            self.has_outdated_pools |= self.old_daemons.has_daemon_with_stale_backend_pools();
             self.pass_external_counts_to_proxy();
         }
         self.forwarding
@@ -241,7 +253,7 @@ impl Services {
                 // With a hung worker no service counts as listening, so that the VIPs move to
                 // another node. The kernel would keep assigning clients to that worker.
                 Forward::Proxy => {
-                    self.workers.are_running()
+                    self.workers.are_all_workers_responsive()
                         && self
                             .listeners
                             .failures
@@ -301,9 +313,9 @@ impl Services {
     }
 
     /// Cuts the connections of clients that connected to one of `addresses`.
-    pub(crate) fn abandon_connections(&self, addresses: &[IpAddr]) {
+    pub(crate) fn abandon_connections_to_addresses(&self, addresses: &[IpAddr]) {
         self.proxy.abandon_connections(None, addresses);
-        self.old_daemons.abandon_connections(addresses);
+        self.old_daemons.abandon_connections_to_addresses(addresses);
     }
 
     /// The problems of the services, for the status: listeners that can't be opened, faults of the

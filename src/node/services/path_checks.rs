@@ -7,17 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use super::forwarding::Forwarding;
-use super::ports::{Ports, Sample};
+use super::forwarding::KernelForwarding;
+use super::ports::{ListenerLoadSample, PortLoadWatch};
 use crate::setup::Node;
 use crate::setup::settings::path_check_settings;
 use chinthe_config::{self as config, Active, Announce, Config};
 use chinthe_core::path_checks::{
-    Check, Clients, Host, Outcome, Path, Source, Way, listening_addresses_at, port_id_at_node,
+    ClientActivity, Host, PathCheckOutcome, PathToCheck, PlannedPathCheck, Source, Way,
+    listening_addresses_at, port_id_at_node,
 };
 use chinthe_core::{Core, Holder, Indicator, Input, ListenerState, PortId, ServiceId, Time, VipId};
 use chinthe_health::{PathCheck, PathOutcome, PathSource};
-use chinthe_privileged::forwarding::conntrack_setting;
+use chinthe_privileged::forwarding::read_conntrack_sysctl;
 use chinthe_privileged::probes::{tcp_listeners, time_since_last_client_data};
 use chinthe_proxy::Proxy;
 use chinthe_report::status::{
@@ -44,7 +45,7 @@ const CHAINS_INTERVAL: Duration = Duration::from_secs(5);
 /// The facts about this host that may explain why test connections to its services (path checks)
 /// fail: a full conntrack table, firewall chains that drop packets, and full or missing listeners.
 #[derive(Default)]
-pub(crate) struct Paths {
+pub(crate) struct PathCheckDiagnosis {
     /// The maximum size of the kernel's conntrack table if the table is full, otherwise `None`.
     full_table: Option<u64>,
     host_due: Time,
@@ -57,7 +58,7 @@ pub(crate) struct Paths {
     /// How many bytes each UDP or kernel-forwarded service had sent to clients when
     /// `read_client_activity` last ran. An increase shows that the service still serves clients.
     sent_bytes: BTreeMap<ServiceId, u64>,
-    ports: Ports,
+    ports: PortLoadWatch,
     /// The ports of this node, such as `80/tcp`, to which other nodes' test connections (path
     /// checks) fail.
     failing_ports: Excerpt<String>,
@@ -72,7 +73,7 @@ pub(crate) struct Paths {
     pub(crate) served_local_ports: Vec<SocketAddr>,
 }
 
-impl Paths {
+impl PathCheckDiagnosis {
     /// Collects the facts with which the core plans and judges path checks (test connections
     /// between nodes): this host's listeners, routes and conntrack table once per `HOST_INTERVAL`,
     /// and the ports at which real clients were served.
@@ -83,7 +84,7 @@ impl Paths {
             config, identity, ..
         }: &Node,
         proxy: &Proxy,
-        forwarding: &Forwarding,
+        forwarding: &KernelForwarding,
         now: Time,
     ) -> Vec<Input> {
         let is_due = now >= self.host_due;
@@ -92,7 +93,7 @@ impl Paths {
             self.full_table = conntrack_size_if_full();
             self.host_due = now + HOST_INTERVAL;
             proxy.maintain_source_ports();
-            let sample = Sample {
+            let sample = ListenerLoadSample {
                 listeners: tcp_listeners().unwrap_or_default(),
                 loads: proxy.loads(),
                 blocked: forwarding.services_blocked_by_firewall().collect(),
@@ -108,7 +109,7 @@ impl Paths {
                 .any(|state| *state == ListenerState::Missing);
             inputs.push(Input::Host(Host {
                 is_table_full: self.full_table.is_some(),
-                full_vips: self.ports.vips_with_full_ports(&listeners, config),
+                full_vips: self.ports.vips_with_overloaded_ports(&listeners, config),
                 listeners,
                 other_address: own_address_of_other_ip_version(config, identity.address),
                 ..look_up_path_check_routes(core, config)
@@ -126,7 +127,7 @@ impl Paths {
             let remote = remote.map(|client| (client.service, client.frontend));
             let local = local_ports.into_iter().map(|at| (ServiceId::default(), at));
             let silent: BTreeSet<IpAddr> = core.unreachable_held_addresses().collect();
-            let mut report = Clients {
+            let mut report = ClientActivity {
                 total,
                 served: BTreeSet::new(),
                 last_served: self.read_client_activity(&silent, config, proxy, now),
@@ -225,15 +226,15 @@ impl Paths {
             return false;
         }
         self.search_due = now + SEARCH_INTERVAL;
-        let misses_backend = |(path, outcome): (&Path, _)| {
+        let misses_backend = |(path, outcome): (&PathToCheck, _)| {
             matches!(
                 (path.way, outcome),
-                (Way::Backend { .. }, Outcome::Fails(_))
+                (Way::Backend { .. }, PathCheckOutcome::Fails(_))
             )
         };
         let has_other_cause =
             self.lacks_listener || core.path_checks().outcomes().any(misses_backend);
-        if has_other_cause || !core.seems_unreachable() {
+        if has_other_cause || !core.seems_unreachable_for_clients() {
             self.dropping_chains = Vec::new();
             self.chains_due = now;
             return false;
@@ -283,10 +284,15 @@ impl Paths {
             // A closed port is reported by the node that checks it. Backends and checks have
             // problems of their own.
             let mut lost = BTreeSet::from_iter(vip.listeners_missing_since_last_hold());
-            lost.extend(core.unchecked_missing_listeners(vip));
+            lost.extend(core.missing_listeners_no_peer_checks(vip));
             let lost = lost.into_iter().map(Indicator::Listener);
-            let unproven = lost.filter(|listener| !vip.own_failures().contains(listener));
-            let failures = vip.own_failures().iter().copied().chain(unproven);
+            let unproven =
+                lost.filter(|listener| !vip.failures_that_peers_lack().contains(listener));
+            let failures = vip
+                .failures_that_peers_lack()
+                .iter()
+                .copied()
+                .chain(unproven);
             let own = failures.filter_map(|indicator| match indicator {
                 Indicator::Gateway(id) if id == vip.id() => {
                     Some(PathFault::Gateway { vip: name() })
@@ -304,10 +310,10 @@ impl Paths {
             });
             let mut faults: Vec<_> = own.collect();
             faults.dedup();
-            if vip.misses_spread_packets() {
+            if vip.misses_active_active_packets() {
                 faults.push(PathFault::Spreading {
                     vip: name(),
-                    mtu: vip.blocked_mtu(),
+                    mtu: vip.mtu_at_which_test_packets_fail(),
                 });
             }
             problems.extend(faults.into_iter().map(|fault| Problem::PathFails { fault }));
@@ -350,8 +356,11 @@ fn ports_failing_path_checks(core: &Core, config: &Config) -> BTreeSet<String> {
 
 /// Converts a path check (a test connection to a service) that the core has planned into an order
 /// for the `health` thread. `None` if a reload has removed its service.
-pub(crate) fn path_check_for_health_thread(check: Check, config: &Config) -> Option<PathCheck> {
-    let Check {
+pub(crate) fn path_check_for_health_thread(
+    check: PlannedPathCheck,
+    config: &Config,
+) -> Option<PathCheck> {
+    let PlannedPathCheck {
         path,
         source,
         backends,
@@ -393,13 +402,13 @@ pub(crate) fn path_check_for_health_thread(check: Check, config: &Config) -> Opt
 }
 
 /// Converts the result of a path check from the `health` thread into the core's type.
-pub(crate) fn to_core_outcome(outcome: &PathOutcome) -> Outcome {
+pub(crate) fn to_core_outcome(outcome: &PathOutcome) -> PathCheckOutcome {
     match outcome {
-        PathOutcome::Works => Outcome::Works,
-        PathOutcome::Lossy => Outcome::Lossy,
-        PathOutcome::NoBackend => Outcome::NoBackend,
-        PathOutcome::Impossible => Outcome::Impossible,
-        PathOutcome::Fails(failure) => Outcome::Fails(failure.kind()),
+        PathOutcome::Works => PathCheckOutcome::Works,
+        PathOutcome::Lossy => PathCheckOutcome::Lossy,
+        PathOutcome::NoBackend => PathCheckOutcome::NoBackend,
+        PathOutcome::Impossible => PathCheckOutcome::Impossible,
+        PathOutcome::Fails(failure) => PathCheckOutcome::Fails(failure.kind()),
     }
 }
 
@@ -407,16 +416,19 @@ pub(crate) fn to_core_outcome(outcome: &PathOutcome) -> Outcome {
 /// checked service or local port.
 pub(crate) fn path_check_results_of_vip(core: &Core, id: VipId) -> BTreeMap<String, bool> {
     let mut results = BTreeMap::new();
-    for (path, outcome) in core
-        .path_checks()
-        .outcomes()
-        .filter(|(_, outcome)| !matches!(outcome, Outcome::Impossible | Outcome::Full))
-    {
+    for (path, outcome) in core.path_checks().outcomes().filter(|(_, outcome)| {
+        !matches!(
+            outcome,
+            PathCheckOutcome::Impossible | PathCheckOutcome::Full
+        )
+    }) {
         if matches!(path.way, Way::Vip { vip, .. } | Way::Ring { vip, .. } | Way::Router { vip } if vip == id)
             && let Some(service) = checked_service_name(path, core)
         {
-            *results.entry(service).or_insert(true) &=
-                matches!(outcome, Outcome::Works | Outcome::Blocked { .. });
+            *results.entry(service).or_insert(true) &= matches!(
+                outcome,
+                PathCheckOutcome::Works | PathCheckOutcome::Blocked { .. }
+            );
         }
     }
     results
@@ -424,21 +436,28 @@ pub(crate) fn path_check_results_of_vip(core: &Core, id: VipId) -> BTreeMap<Stri
 
 /// The name of the service that a path check connects to or, if another local program serves the
 /// port, a name for that port. `None` if the service no longer exists.
-fn checked_service_name(path: &Path, core: &Core) -> Option<String> {
+fn checked_service_name(path: &PathToCheck, core: &Core) -> Option<String> {
     match path.service {
         Some(id) => Some(core.service(id)?.name().into()),
         None => Some(local_port_name(path.address.port())),
     }
 }
 
-fn path_fault_from_outcome(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
+fn path_fault_from_outcome(
+    checked: &PathToCheck,
+    outcome: PathCheckOutcome,
+    core: &Core,
+) -> Option<PathFault> {
     let error = match outcome {
-        Outcome::Works | Outcome::Blocked { .. } | Outcome::Full | Outcome::Impossible => {
+        PathCheckOutcome::Works
+        | PathCheckOutcome::Blocked { .. }
+        | PathCheckOutcome::Full
+        | PathCheckOutcome::Impossible => {
             return None;
         }
-        Outcome::Lossy => PathError::Lossy,
-        Outcome::NoBackend => PathError::NoBackend,
-        Outcome::Fails(kind) => kind.into(),
+        PathCheckOutcome::Lossy => PathError::Lossy,
+        PathCheckOutcome::NoBackend => PathError::NoBackend,
+        PathCheckOutcome::Fails(kind) => kind.into(),
     };
     let member_name = |id| Some(core.members().get(id)?.name().to_owned());
     let vip_name = |id| Some(core.vip(id)?.name().to_owned());
@@ -485,7 +504,7 @@ fn look_up_path_check_routes(core: &Core, config: &Config) -> Host {
         vip.active == Active::All
             || core
                 .vip(vip.id)
-                .is_some_and(|own| own.ring().next.is_some())
+                .is_some_and(|own| own.place_in_packet_passing_ring().next.is_some())
     };
     let vips = LazyCell::new(|| BTreeSet::from_iter(config.vip_addresses()));
     let services = LazyCell::new(|| {
@@ -519,7 +538,7 @@ fn look_up_path_check_routes(core: &Core, config: &Config) -> Host {
             // The route to the VIP itself is local, so ask for the source address towards a
             // neighbouring address, the default route or another node instead.
             let address = match vip.announce {
-                Announce::Arp => neighbouring_addresses(ip)
+                Announce::Arp => addresses_differing_in_one_low_bit(ip)
                     .filter(|ip| !vips.contains(ip))
                     .find_map(source_address_for),
                 Announce::Route => by_default_route.or_else(|| {
@@ -548,7 +567,7 @@ fn own_address_of_other_ip_version(config: &Config, node_address: IpAddr) -> Opt
     let vip = *vips
         .iter()
         .find(|ip| ip.is_ipv4() != node_address.is_ipv4())?;
-    let own = neighbouring_addresses(vip)
+    let own = addresses_differing_in_one_low_bit(vip)
         .filter(|ip| !is_vip(ip))
         .find_map(source_address_for)?;
     let is_link_local = matches!(own, IpAddr::V6(ip) if ip.is_unicast_link_local());
@@ -568,7 +587,7 @@ fn source_address_for(target: IpAddr) -> Option<IpAddr> {
 }
 
 /// The eight addresses that differ from `address` in a single bit of the last byte.
-fn neighbouring_addresses(address: IpAddr) -> impl Iterator<Item = IpAddr> {
+fn addresses_differing_in_one_low_bit(address: IpAddr) -> impl Iterator<Item = IpAddr> {
     (0..8).map(move |bit| match address {
         IpAddr::V4(address) => IpAddr::V4((address.to_bits() ^ 1 << bit).into()),
         IpAddr::V6(address) => IpAddr::V6((address.to_bits() ^ 1 << bit).into()),
@@ -578,6 +597,6 @@ fn neighbouring_addresses(address: IpAddr) -> impl Iterator<Item = IpAddr> {
 /// The size of the kernel's table of tracked connections, if it is full. Some entries expire all
 /// the time, so 99 % count as full.
 fn conntrack_size_if_full() -> Option<u64> {
-    let count = conntrack_setting("nf_conntrack_count").filter(|count| *count > 0)?;
-    conntrack_setting("nf_conntrack_max").filter(|size| *size > 0 && count >= size - size / 100)
+    let count = read_conntrack_sysctl("nf_conntrack_count").filter(|count| *count > 0)?;
+    read_conntrack_sysctl("nf_conntrack_max").filter(|size| *size > 0 && count >= size - size / 100)
 }

@@ -18,7 +18,7 @@ const FULL_TIME: Duration = Duration::from_millis(2500);
 
 /// One measurement of this host's TCP listeners and of the services' load, from which the state of
 /// each port is derived.
-pub(super) struct Sample {
+pub(super) struct ListenerLoadSample {
     /// The listening TCP sockets of all programs on this host. Empty if the kernel can't list them.
     pub(super) listeners: Vec<TcpListenerState>,
     /// The connection counts of each service, and whether its clients wait, from `Proxy::loads`.
@@ -32,7 +32,7 @@ pub(super) struct Sample {
 }
 
 #[derive(Default)]
-pub(super) struct Ports {
+pub(super) struct PortLoadWatch {
     /// When each listening address was last seen full: its accept queue had no room, or its service
     /// was running out of SNAT ports.
     full_at: BTreeMap<SocketAddr, Time>,
@@ -50,13 +50,13 @@ pub(super) struct Ports {
     loads: BTreeMap<ServiceId, ServiceLoad>,
 }
 
-impl Ports {
+impl PortLoadWatch {
     /// Evaluates a new measurement of this host's listeners. Returns the ports in a special state
     /// (such as full, blocked or without a listener), which this node advertises to the other
     /// nodes.
     pub(super) fn update_listener_states(
         &mut self,
-        sample: Sample,
+        sample: ListenerLoadSample,
         config: &Config,
         now: Time,
     ) -> Listeners {
@@ -87,7 +87,7 @@ impl Ports {
 
     /// The VIPs at which new clients have to wait, because one of their services or local ports has
     /// a full accept queue or has reached a limit.
-    pub(super) fn vips_with_full_ports(
+    pub(super) fn vips_with_overloaded_ports(
         &self,
         listeners: &Listeners,
         config: &Config,
@@ -154,7 +154,12 @@ impl Ports {
         states
     }
 
-    fn record_overloaded_services(&mut self, sample: &Sample, config: &Config, now: Time) {
+    fn record_overloaded_services(
+        &mut self,
+        sample: &ListenerLoadSample,
+        config: &Config,
+        now: Time,
+    ) {
         let full: Vec<_> = sample
             .listeners
             .iter()
@@ -265,16 +270,16 @@ mod tests {
                 address: address.parse().unwrap(),
                 is_full,
             });
-        let sample = Sample {
+        let sample = ListenerLoadSample {
             listeners: listeners.collect(),
             loads: [(config.services[0].id, load)].into(),
             crowded: BTreeSet::new(),
             blocked: BTreeSet::new(),
         };
-        let mut ports = Ports::default();
+        let mut ports = PortLoadWatch::default();
         let states = ports.update_listener_states(sample, &config, Time::ZERO);
         let found = addresses.map(|address| states.state_at(address.parse().unwrap()));
-        (found, ports.vips_with_full_ports(&states, &config))
+        (found, ports.vips_with_overloaded_ports(&states, &config))
     }
 
     #[test]
@@ -293,13 +298,13 @@ mod tests {
     fn reported_limit(options: &str, load: ServiceLoad) -> Option<bool> {
         let file = FILE.replace("max_connections = 5", options);
         let (config, _) = chinthe_config::parse(&file, "example").unwrap();
-        let sample = Sample {
+        let sample = ListenerLoadSample {
             listeners: Vec::new(),
             loads: [(config.services[0].id, load)].into(),
             crowded: BTreeSet::new(),
             blocked: BTreeSet::new(),
         };
-        let mut ports = Ports::default();
+        let mut ports = PortLoadWatch::default();
         ports.update_listener_states(sample, &config, Time::ZERO);
         let problems = ports.problems(|_| None);
         problems.into_iter().find_map(|problem| match problem {

@@ -10,13 +10,13 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Watches the loop counters of the proxy workers, to find a worker that hangs.
 #[derive(Debug, Default)]
-pub(crate) struct WorkerWatch {
+pub(crate) struct ProxyWorkerWatch {
     /// The latest value of each worker's loop counter, and when that value was first seen.
     counts: Vec<(u64, Time)>,
     is_hung: bool,
 }
 
-impl WorkerWatch {
+impl ProxyWorkerWatch {
     /// Compares the workers' loop counters with the previous ones. Returns `Some(false)` when a
     /// worker has begun to hang, `Some(true)` when all run again, and `None` without a change.
     pub(crate) fn detect_hang_or_recovery(&mut self, counts: &[u64], now: Time) -> Option<bool> {
@@ -34,7 +34,7 @@ impl WorkerWatch {
     }
 
     /// Whether no proxy worker was hung when their loop counters were last compared.
-    pub(crate) fn are_running(&self) -> bool {
+    pub(crate) fn are_all_workers_responsive(&self) -> bool {
         !self.is_hung
     }
 
@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn a_worker_hangs_if_its_counter_stays_the_same_for_more_than_three_seconds() {
         let at = |seconds: u64| Time::from_nanos(seconds * 1_000_000_000);
-        let mut watch = WorkerWatch::default();
+        let mut watch = ProxyWorkerWatch::default();
         assert_eq!(watch.detect_hang_or_recovery(&[1, 1], at(0)), None);
         assert_eq!(watch.detect_hang_or_recovery(&[2, 1], at(3)), None);
         assert_eq!(

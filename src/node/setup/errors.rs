@@ -24,14 +24,14 @@ impl From<RunError> for ErrorReport {
     }
 }
 
-pub(crate) fn start_resource_error(error: &io::Error) -> Failure {
+pub(crate) fn out_of_resources_at_start_error(error: &io::Error) -> Failure {
     Failure::new(
         format!("can't start: {error}"),
         "see `ulimit -n` and `ulimit -u`",
     )
 }
 
-pub(crate) fn launcher_read_error(error: &io::Error) -> Failure {
+pub(crate) fn launcher_config_read_error(error: &io::Error) -> Failure {
     Failure::new(
         format!("the launcher has not read the configuration: {error}"),
         "`chinthe run` may wait for a disk; try again",

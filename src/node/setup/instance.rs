@@ -8,14 +8,14 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// A number that no other running daemon in this network namespace has.
-pub(crate) struct Instance {
+pub(crate) struct DaemonInstanceNumber {
     number: u8,
     /// An abstract Unix socket whose name contains the number, and so reserves it. The kernel
     /// allows each name once per network namespace, and frees it when the daemon ends.
     socket: Option<UnixDatagram>,
 }
 
-impl Instance {
+impl DaemonInstanceNumber {
     /// Reserves the lowest instance number that no other daemon has. Usually that is 1.
     pub(crate) fn reserve_lowest_free() -> Self {
         let claim = |number| {
@@ -65,8 +65,8 @@ mod tests {
 
     #[test]
     fn two_daemons_have_different_numbers() {
-        let first = Instance::reserve_lowest_free();
-        let second = Instance::reserve_lowest_free();
+        let first = DaemonInstanceNumber::reserve_lowest_free();
+        let second = DaemonInstanceNumber::reserve_lowest_free();
         assert_ne!(first.number(), second.number());
     }
 }

@@ -23,10 +23,10 @@ pub(crate) struct Listener {
 }
 
 /// The open sockets of each listener, usually one socket for each proxy worker.
-pub(crate) type Opened = BTreeMap<Listener, Vec<Socket>>;
+pub(crate) type OpenedListeners = BTreeMap<Listener, Vec<Socket>>;
 
 /// The listeners that could not be opened, each with its error.
-pub(crate) type Failures = BTreeMap<Listener, Failure>;
+pub(crate) type ListenerFailures = BTreeMap<Listener, Failure>;
 
 impl Listener {
     pub(crate) fn transport_and_address(&self) -> (Transport, SocketAddr) {
@@ -110,15 +110,15 @@ pub(crate) fn open_where_port_is_free(
     own: &Ports,
     settings: &config::Proxy,
     launcher: &Launcher,
-) -> (Opened, Failures) {
+) -> (OpenedListeners, ListenerFailures) {
     // Check all ports before opening any. Two listeners can have the same port, and the first one
     // would make it look taken.
     let checked: Vec<_> = listeners
         .into_iter()
         .map(|listener| (listener, listener.check_is_free(own)))
         .collect();
-    let mut opened = Opened::new();
-    let mut failures = Failures::new();
+    let mut opened = OpenedListeners::new();
+    let mut failures = ListenerFailures::new();
     for (listener, is_free) in checked {
         match is_free.and_then(|()| listener.open(settings, launcher, true)) {
             Ok(sockets) => drop(opened.insert(listener, sockets)),

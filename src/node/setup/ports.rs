@@ -197,7 +197,7 @@ fn parse_local_address(line: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
 
-pub(crate) fn node_port_error(address: SocketAddr, error: &io::Error) -> Failure {
+pub(crate) fn admin_node_port_bind_error(address: SocketAddr, error: &io::Error) -> Failure {
     let hint = format!(
         "`ss -ltnp 'sport = :{}'` shows the program that uses it",
         address.port()

@@ -18,19 +18,20 @@ use super::Node;
 use super::errors::RunError;
 use super::listeners::{self, Listener};
 use super::ports::{
-    PortUse, Ports, admin_ports, listen_addresses_overlap, node_port_error, probe_configured_ports,
+    PortUse, Ports, admin_node_port_bind_error, admin_ports, listen_addresses_overlap,
+    probe_configured_ports,
 };
 use super::voters::RunningVoters;
 use super::vrf::check_outside_vrf;
 use chinthe_config::{self as config, Config, Failure, Identity, Lint, Secret, Transport};
-use chinthe_privileged::forwarding::{Missing, missing_sysctl_for_config};
-use chinthe_privileged::launcher::files::{Files, FilesDigest};
+use chinthe_privileged::forwarding::{ForwardingObstacle, missing_sysctl_for_config};
+use chinthe_privileged::launcher::files::{ConfigFiles, FilesDigest};
 use chinthe_privileged::launcher::privileges::User;
 use chinthe_report::admin::{self, Certificate, Token};
 
 /// A configuration, with the files that it names, that has passed all checks on this host.
 #[derive(Debug)]
-pub(crate) struct Valid {
+pub(crate) struct ValidatedConfig {
     pub(crate) node: Node,
     /// The full digest of the configuration. `node.digest` has only its beginning.
     pub(crate) digest: [u8; 32],
@@ -48,12 +49,12 @@ pub(crate) struct Valid {
 /// The state of the node when a configuration is validated. It decides how strict the checks of the
 /// host are.
 #[derive(Clone, Copy)]
-pub(crate) enum Before<'a> {
+pub(crate) enum NodeStateAtValidation<'a> {
     Stopped,
     /// The daemon restarts after a crash, with the files that the crashed daemon ran with.
     Crashed,
     /// The node is running, and the files are for a reload or an upgrade.
-    Running(&'a Running),
+    Running(&'a RunningNodeFacts),
 }
 
 /// What the validation of a reload needs to know about the running node. A port or interface that
@@ -61,7 +62,7 @@ pub(crate) enum Before<'a> {
 /// files.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Running {
+pub(crate) struct RunningNodeFacts {
     /// The interfaces of the running VIPs. A reload accepts them even if they are missing at the
     /// moment.
     interfaces: BTreeSet<String>,
@@ -75,7 +76,7 @@ pub(crate) struct Running {
     pub(crate) voters: Option<RunningVoters>,
 }
 
-impl Running {
+impl RunningNodeFacts {
     pub(crate) fn new(node: &Node, ports: Ports, voters: Option<RunningVoters>) -> Self {
         let config = &node.config;
         let admin_ports = admin_ports(config, node.identity.address);
@@ -91,7 +92,7 @@ impl Running {
 
     /// Whether a new UDP socket for `listener` would take datagrams away from a socket of the
     /// running proxy as soon as it is bound, because their addresses overlap.
-    pub(crate) fn loses_datagrams_to(&self, listener: Listener) -> bool {
+    pub(crate) fn would_lose_datagrams_to(&self, listener: Listener) -> bool {
         let competes = |(transport, address): &(Transport, SocketAddr)| {
             *transport == Transport::Udp && listen_addresses_overlap(*address, listener.address)
         };
@@ -107,7 +108,7 @@ impl Running {
     }
 }
 
-impl Valid {
+impl ValidatedConfig {
     pub(crate) fn log_warnings(&self) {
         for lint in &self.lints {
             tracing::warn!(line = lint.line, "{}", lint.message);
@@ -117,17 +118,17 @@ impl Valid {
 
 /// Parses the configuration `files`, and checks them against this host. `find_node` returns this
 /// node's name and address for the parsed configuration.
-pub(crate) fn validate(
-    files: &Files,
+pub(crate) fn validate_config_files(
+    files: &ConfigFiles,
     find_node: impl FnOnce(&Config) -> Result<Identity, Failure>,
-    before: Before<'_>,
-) -> Result<Valid, RunError> {
+    before: NodeStateAtValidation<'_>,
+) -> Result<ValidatedConfig, RunError> {
     let (mut config, lints) = files.parse_config().map_err(RunError::Config)?;
     let digest = config::digest(&config);
     let identity = find_node(&config)?;
     let open = |path: &Path| files.open_copy_of(path);
     let secrets = config::read_secrets(&config::secret_path(&config), open)?;
-    let FromHost {
+    let ValuesReadFromHost {
         token,
         certificate,
         interfaces,
@@ -137,7 +138,7 @@ pub(crate) fn validate(
         identity,
         digest: config::hex(&digest[..8]),
     };
-    Ok(Valid {
+    Ok(ValidatedConfig {
         node,
         digest,
         files: files.digest(),
@@ -151,7 +152,7 @@ pub(crate) fn validate(
 
 /// The values that the validation of a configuration has read from this host: the admin server's
 /// token and certificate, and the VIPs' interfaces.
-pub(crate) struct FromHost {
+pub(crate) struct ValuesReadFromHost {
     /// The admin server's token.
     token: Option<Token>,
     /// The admin server's certificate.
@@ -165,10 +166,10 @@ pub(crate) struct FromHost {
 pub(crate) fn check_config_against_host(
     config: &mut Config,
     identity: &Identity,
-    before: Before<'_>,
+    before: NodeStateAtValidation<'_>,
     open: impl Fn(&Path) -> io::Result<File> + Copy,
-) -> Result<FromHost, Failure> {
-    if let Before::Running(running) = before {
+) -> Result<ValuesReadFromHost, Failure> {
+    if let NodeStateAtValidation::Running(running) = before {
         running.check_voter_change(config)?;
     }
     let token = config
@@ -185,15 +186,17 @@ pub(crate) fn check_config_against_host(
         find_and_check_vip_interfaces(config, &identity.name, before)?
     };
     chinthe_health::read_client_certificates(config, open)?;
-    check_kernel_forwarding(config, &identity.name, before)?;
+    refuse_reload_if_kernel_cannot_forward(config, &identity.name, before)?;
     match before {
-        Before::Stopped => check_ports_are_free(config, identity, &Running::default())?,
+        NodeStateAtValidation::Stopped => {
+            check_ports_are_free(config, identity, &RunningNodeFacts::default())?
+        }
         // After a crash, a port that another program has taken doesn't prevent the start. The node
         // runs without that listener, and reports it.
-        Before::Crashed => {}
-        Before::Running(running) => check_ports_are_free(config, identity, running)?,
+        NodeStateAtValidation::Crashed => {}
+        NodeStateAtValidation::Running(running) => check_ports_are_free(config, identity, running)?,
     }
-    Ok(FromHost {
+    Ok(ValuesReadFromHost {
         token,
         certificate,
         interfaces,
@@ -203,7 +206,7 @@ pub(crate) fn check_config_against_host(
 fn check_ports_are_free(
     config: &Config,
     identity: &Identity,
-    running: &Running,
+    running: &RunningNodeFacts,
 ) -> Result<(), Failure> {
     for port in probe_configured_ports(
         config,
@@ -213,7 +216,7 @@ fn check_ports_are_free(
     ) {
         let Err(error) = port.state else { continue };
         return Err(match port.purpose {
-            PortUse::NodePort => node_port_error(port.address, &error),
+            PortUse::NodePort => admin_node_port_bind_error(port.address, &error),
             PortUse::Admin => admin::tcp_failure(port.address, &error),
             PortUse::Service(_) | PortUse::Peers => listeners::bind_failure(port.address, &error),
         });
@@ -223,15 +226,15 @@ fn check_ports_are_free(
 
 /// Checks the options `congestion_control` and `user`, which only a starting daemon can test,
 /// before it gives up its privileges. Returns the user that the daemon will run as.
-pub(crate) fn check_start_options(config: &Config) -> Result<User, Failure> {
+pub(crate) fn check_user_and_congestion_control(config: &Config) -> Result<User, Failure> {
     if let Some(name) = &config.proxy.congestion_control {
         chinthe_proxy::check_congestion_control(name)
-            .map_err(|error| congestion_control_error(name, &error))?;
+            .map_err(|error| congestion_control_unavailable_error(name, &error))?;
     }
-    User::find(config.user.as_deref()).map_err(|error| user_error(config, &error))
+    User::find(config.user.as_deref()).map_err(|error| user_lookup_error(config, &error))
 }
 
-fn congestion_control_error(name: &str, error: &io::Error) -> Failure {
+fn congestion_control_unavailable_error(name: &str, error: &io::Error) -> Failure {
     let hint = if error.kind() == io::ErrorKind::PermissionDenied {
         "net.ipv4.tcp_allowed_congestion_control lists those that do not need CAP_NET_ADMIN"
             .to_owned()
@@ -250,7 +253,7 @@ fn congestion_control_error(name: &str, error: &io::Error) -> Failure {
     )
 }
 
-fn user_error(config: &Config, error: &io::Error) -> Failure {
+fn user_lookup_error(config: &Config, error: &io::Error) -> Failure {
     let name = config.user.as_deref().unwrap_or("nobody");
     let message = format!("`user`: can't find the user `{name}`: {error}");
     Failure::new(
@@ -281,7 +284,7 @@ fn reduce_to_witness(config: &mut Config) {
 fn find_and_check_vip_interfaces(
     config: &Config,
     node: &str,
-    before: Before<'_>,
+    before: NodeStateAtValidation<'_>,
 ) -> Result<Vec<String>, Failure> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).map_err(|error| {
         Failure::new(format!("can't open a socket: {error}"), "see `ulimit -n`")
@@ -290,9 +293,9 @@ fn find_and_check_vip_interfaces(
     for vip in &config.vips {
         let interface = config::interfaces::of_vip(vip, node)?;
         let is_in_use = match before {
-            Before::Stopped => false,
-            Before::Crashed => true,
-            Before::Running(running) => running.interfaces.contains(interface),
+            NodeStateAtValidation::Stopped => false,
+            NodeStateAtValidation::Crashed => true,
+            NodeStateAtValidation::Running(running) => running.interfaces.contains(interface),
         };
         // With `announce = "route"` the interface is a tunnel that the guard creates later.
         let may_be_missing = is_in_use || vip.announce == config::Announce::Route;
@@ -314,14 +317,18 @@ fn find_and_check_vip_interfaces(
 /// Refuses a reload that needs kernel forwarding which this host lacks, because the running node
 /// would lose its VIPs. A starting node is not refused: it holds no VIP, waits for the setting, and
 /// reports it.
-fn check_kernel_forwarding(config: &Config, node: &str, before: Before<'_>) -> Result<(), Failure> {
+fn refuse_reload_if_kernel_cannot_forward(
+    config: &Config,
+    node: &str,
+    before: NodeStateAtValidation<'_>,
+) -> Result<(), Failure> {
     match (before, missing_sysctl_for_config(config, node)) {
         (
-            Before::Running(Running {
+            NodeStateAtValidation::Running(RunningNodeFacts {
                 lacks_forwarding: false,
                 ..
             }),
-            Some(Missing { reason, hint }),
+            Some(ForwardingObstacle { reason, hint }),
         ) => Err(Failure::new(
             format!("the kernel does not forward connections: {reason}"),
             hint,

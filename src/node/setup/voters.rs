@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::settings::configured_voters;
 use chinthe_config::{Config, Failure};
-use chinthe_core::{ChangeError, Core, KnownLists, MemberId, Shortage, Time};
+use chinthe_core::{Core, KnownVoterLists, MemberId, Shortage, Time, VoterChangeError};
 use chinthe_report::status::list;
 use chinthe_wire::member_id;
 
@@ -17,7 +17,7 @@ use chinthe_wire::member_id;
 #[serde(default)]
 pub(crate) struct RunningVoters {
     names: BTreeSet<String>,
-    lists: KnownLists,
+    lists: KnownVoterLists,
     /// The VIPs that no other node than their present holder could serve: each VIP's name, and that
     /// node.
     only_nodes: BTreeMap<String, MemberId>,
@@ -83,16 +83,16 @@ impl RunningVoters {
             }
         }
         self.lists.check_change(&new).map_err(|error| match error {
-ChangeError::TooLarge => self.too_many_changes_error(config),
-ChangeError::Unfinished { lagging } => Failure::new(
+VoterChangeError::TooLarge => self.too_many_changes_error(config),
+VoterChangeError::Unfinished { lagging } => Failure::new(
 format!("`cluster.nodes` can change only while a majority of its nodes runs with the present list; silent or with another list: {}", names(&lagging)),
 "start these nodes, or finish the last change there; a dead node can be replaced under its name. If they are off for good, only a restart of the other nodes applies a shorter list",
 ),
-ChangeError::NewVoterAbsent(id) => Failure::new(
+VoterChangeError::NewVoterAbsent(id) => Failure::new(
 format!("`cluster.nodes` adds {}, which doesn't run or can't vote yet", names(&[id])),
 "start that node with the new file first; it votes a little more than `hang_timeout` later",
 ),
-ChangeError::NoMajority { absent } => Failure::new(
+VoterChangeError::NoMajority { absent } => Failure::new(
 format!("no majority of the new `cluster.nodes` would vote; silent or starting: {}", names(&absent)),
 "start these nodes, or remove them first",
 ),

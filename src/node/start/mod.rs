@@ -12,30 +12,30 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use self::prepare::{Prepared, open_sockets_and_start_guard, privileges_error};
+use self::prepare::{PreparedStart, drop_privileges_error, open_sockets_and_start_guard};
 use crate::background::admin_daemon::AdminDaemon;
-use crate::background::inbox::{Notification, inbox_channel};
-use crate::background::{self, Background, Tasks};
-use crate::cluster::adoption::Adoption;
-use crate::driver::health::Health;
-use crate::driver::network::Network;
+use crate::background::inbox::{DriverNotification, driver_inbox_channel};
+use crate::background::{self, BackgroundTaskInputs, BackgroundThread};
+use crate::cluster::adoption::KeepalivedAdoption;
+use crate::driver::health::HealthThread;
+use crate::driver::network::ClusterNetwork;
 use crate::driver::upgrade::Inheritance;
 use crate::driver::{Driver, DriverExit};
 use crate::observe::Reporter;
 use crate::observe::decision_log::DecisionLog;
-use crate::observe::observer::Observer;
+use crate::observe::observer::StatusObserver;
 use crate::observe::timeline::Timeline;
-use crate::services::forwarding::Forwarding;
+use crate::services::forwarding::KernelForwarding;
 use crate::services::listeners::ProxyListeners;
 use crate::services::{Services, connection_log};
 use crate::setup::Node;
-use crate::setup::errors::{RunError, start_resource_error};
+use crate::setup::errors::{RunError, out_of_resources_at_start_error};
 use crate::setup::kernel::log_missing_features;
-use crate::setup::validation::check_start_options;
-use crate::upgrade::{self, Inherited, Link, Message, OldDaemons};
+use crate::setup::validation::check_user_and_congestion_control;
+use crate::upgrade::{self, InheritedFromOldDaemon, OldDaemons, UpgradeLink, UpgradeMessage};
 use chinthe_config::identity::{Host as _, ThisHost};
 use chinthe_config::{self as config, Failure};
-use chinthe_core::round::Round;
+use chinthe_core::round::ControlLoopRound;
 use chinthe_health::HealthChecks;
 use chinthe_peers::gossip::Gossip;
 use chinthe_privileged::clock;
@@ -71,14 +71,14 @@ pub fn run(options: &RunOptions) -> Result<(), RunError> {
             "start the daemon with `chinthe run`",
         )
     })?;
-    let mut old_daemon = old_daemon.map(Link::new);
+    let mut old_daemon = old_daemon.map(UpgradeLink::new);
     match (
         run_daemon(options, Arc::new(launcher), &mut old_daemon),
         old_daemon,
     ) {
         // During an upgrade, send the error to the old daemon, which reports it to the operator.
         (Err(error), Some(link)) => link
-            .send(&Message::Failed {
+            .send(&UpgradeMessage::Failed {
                 report: error.into(),
             })
             .map_err(|error| upgrade::upgrade_failure(&error).into()),
@@ -91,26 +91,26 @@ pub fn run(options: &RunOptions) -> Result<(), RunError> {
 fn run_daemon(
     options: &RunOptions,
     launcher: Arc<Launcher>,
-    old_daemon: &mut Option<Link>,
+    old_daemon: &mut Option<UpgradeLink>,
 ) -> Result<(), RunError> {
     chinthe_proxy::raise_open_files_limit();
     chinthe_proxy::grow_descriptor_table();
     let inherited = old_daemon
         .as_mut()
-        .map(Inherited::receive_from_old_daemon)
+        .map(InheritedFromOldDaemon::receive_from_old_daemon)
         .transpose();
     let mut inherited = inherited
         .map_err(|error| upgrade::upgrade_failure(&error))?
         .unwrap_or_default();
     if let Some(old) = &inherited.predecessor {
-        upgrade::check_message_version(old.message_version)?;
+        upgrade::check_same_peer_protocol_version(old.message_version)?;
     }
     let (valid, has_crashed) = prepare::load_start_configuration(options, &launcher, &inherited)?;
     let config = &valid.node.config;
     let files = valid.files;
-    let user = check_start_options(config)?;
+    let user = check_user_and_congestion_control(config)?;
     let log = user.run_unprivileged(|| log::start(options.log));
-    let (log, events) = log.map_err(|error| privileges_error(&error))??;
+    let (log, events) = log.map_err(|error| drop_privileges_error(&error))??;
     valid.log_warnings();
     if let Some(path) = user.find_owned_file_or_ancestor(&options.config) {
         let path = path.display();
@@ -138,7 +138,7 @@ fn run_daemon(
             }
             driver_user
                 .drop_privileges()
-                .map_err(|error| privileges_error(&error))?;
+                .map_err(|error| drop_privileges_error(&error))?;
             // No driver arrives if the rest of the start has failed. `run_daemon` then returns that
             // error.
             Ok(driver
@@ -147,8 +147,8 @@ fn run_daemon(
                     driver.run_control_loop(inheritance)
                 }))
         });
-    let thread = thread.map_err(|error| start_resource_error(&error))?;
-    launcher::drop_privileges(&user).map_err(|error| privileges_error(&error))?;
+    let thread = thread.map_err(|error| out_of_resources_at_start_error(&error))?;
+    launcher::drop_privileges(&user).map_err(|error| drop_privileges_error(&error))?;
     let name = prepared.node.identity.name.clone();
     let tracing = prepared.tracing.clone();
     if let Some(tracing) = &tracing {
@@ -179,7 +179,7 @@ fn run_daemon(
     let restored = has_crashed.then_some(files);
     let (driver, background) =
         start_threads_and_build_driver(prepared, options, &log, events, launcher, restored)
-            .map_err(|error| start_resource_error(&error))?;
+            .map_err(|error| out_of_resources_at_start_error(&error))?;
     clock::release_free_memory();
     let proxy = Arc::clone(&driver.services.proxy);
     if old_daemon.is_none() {
@@ -246,14 +246,14 @@ fn drain_connections(proxy: &Proxy, mut old_daemons: OldDaemons) {
 /// will run the loop. After a crash, `restored` is the digest of the last working configuration
 /// files, with which the daemon has restarted.
 fn start_threads_and_build_driver(
-    prepared: Prepared,
+    prepared: PreparedStart,
     options: &RunOptions,
     log: &log::Log,
     events: log::Events,
     launcher: Arc<Launcher>,
     restored: Option<FilesDigest>,
-) -> io::Result<(Driver, Background)> {
-    let Prepared {
+) -> io::Result<(Driver, BackgroundThread)> {
+    let PreparedStart {
         node,
         digest,
         core,
@@ -270,11 +270,11 @@ fn start_threads_and_build_driver(
         config, identity, ..
     } = &node;
     let (admin, admin_listeners) = admin;
-    let (inbox_sender, inbox) = inbox_channel()?;
+    let (inbox_sender, inbox) = driver_inbox_channel()?;
 
     let sender = inbox_sender.clone();
-    let report = move |report| sender.send(Notification::Proxy(report));
-    let connections = connection_log::start_writer_thread(
+    let report = move |report| sender.send(DriverNotification::Proxy(report));
+    let connections = connection_log::start_connection_log_thread(
         config.syslog,
         config.facility,
         &identity.name,
@@ -293,25 +293,25 @@ fn start_threads_and_build_driver(
         report,
         log_connection,
     )?;
-    let forwarding = Forwarding::new(guard.instance.number());
+    let forwarding = KernelForwarding::new(guard.instance.number());
     let services = Services::new(proxy, listeners, forwarding);
 
     let sender = inbox_sender.clone();
-    let report = Arc::new(move |news| sender.send(Notification::Gossip(news)));
+    let report = Arc::new(move |news| sender.send(DriverNotification::Gossip(news)));
     let gossip = Gossip::start(gossip, peers.gossip_sender(), report)?;
     let sender = inbox_sender.clone();
-    let publish = move |value| sender.send(Notification::Publish(vec![value]));
+    let publish = move |value| sender.send(DriverNotification::Publish(vec![value]));
     let (timeline, exchange_events) = Timeline::new(
         identity.name.clone(),
         events,
         gossip.event_sender(),
         publish,
     );
-    let network = Network::new(peers, gossip, &node, options.node.is_some());
+    let network = ClusterNetwork::new(peers, gossip, &node, options.node.is_some());
 
     let sender = inbox_sender.clone();
-    let report = Arc::new(move |report| sender.send(Notification::Health(report)));
-    let health = Health::new(HealthChecks::start(report)?, config);
+    let report = Arc::new(move |report| sender.send(DriverNotification::Health(report)));
+    let health = HealthThread::new(HealthChecks::start(report)?, config);
 
     let metrics = Metrics::new(config, &config::hex(&digest));
     let summaries = watch::Sender::default();
@@ -322,7 +322,7 @@ fn start_threads_and_build_driver(
         tracing.clone(),
         summaries.subscribe(),
     )?;
-    let observer = Arc::new(Observer::new(
+    let observer = Arc::new(StatusObserver::new(
         report.status.subscribe(),
         Arc::downgrade(&services.proxy),
     ));
@@ -339,7 +339,7 @@ fn start_threads_and_build_driver(
     };
     let resolv_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let names = admin::HostNames::new(&[&identity.name, &ThisHost.hostname()], &resolv_conf);
-    let background = Background::start(Tasks {
+    let background = BackgroundThread::start(BackgroundTaskInputs {
         restored,
         admin: admin_listeners,
         sources: admin::Sources {
@@ -368,11 +368,11 @@ fn start_threads_and_build_driver(
         health,
         admin,
         report,
-        adoption: Adoption::default(),
+        adoption: KeepalivedAdoption::default(),
         decisions: DecisionLog::default(),
         upgrade: None,
         check_launcher_at: clock::now(),
-        round: Round::default(),
+        round: ControlLoopRound::default(),
         stop: None,
     };
     Ok((driver, background))

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use super::RunOptions;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::setup::Node;
-use crate::setup::errors::{RunError, launcher_read_error};
-use crate::setup::instance::Instance;
-use crate::setup::listeners::{self, Failures, Opened};
+use crate::setup::errors::{RunError, launcher_config_read_error};
+use crate::setup::instance::DaemonInstanceNumber;
+use crate::setup::listeners::{self, ListenerFailures, OpenedListeners};
 use crate::setup::ports::Ports;
 use crate::setup::settings::core_settings;
-use crate::setup::validation::{Before, Valid, validate};
-use crate::upgrade::{AdminListeners, Inherited, Purpose};
+use crate::setup::validation::{NodeStateAtValidation, ValidatedConfig, validate_config_files};
+use crate::upgrade::{AdminListeners, InheritedFromOldDaemon, SocketPurpose};
 use chinthe_config::identity::ThisHost;
 use chinthe_config::{self as config, Config, Failure, Identity, Secret};
 use chinthe_core::{Core, Incarnation};
@@ -24,7 +24,7 @@ use chinthe_peers::{self as peers, Peers};
 use chinthe_privileged::clock;
 use chinthe_privileged::guard::GuardError;
 use chinthe_privileged::launcher::Launcher;
-use chinthe_privileged::launcher::files::Files;
+use chinthe_privileged::launcher::files::ConfigFiles;
 use chinthe_privileged::launcher::privileges::{User, has_network_capabilities};
 use chinthe_report::admin;
 use chinthe_report::telemetry::Tracing;
@@ -33,16 +33,16 @@ use chinthe_wire::seal::Keyring;
 
 /// What the fallible steps of the daemon's start have produced: the node's configuration, its open
 /// sockets, and the handle for its guard process.
-pub(super) struct Prepared {
+pub(super) struct PreparedStart {
     pub(super) node: Node,
     pub(super) digest: [u8; 32],
     pub(super) core: Core,
     pub(super) peers: Peers,
     pub(super) guard: GuardSupervisor,
-    pub(super) opened: Opened,
+    pub(super) opened: OpenedListeners,
     /// The listeners that could not be opened, each with its error. Only a restart after a crash
     /// continues with such failures.
-    pub(super) failures: Failures,
+    pub(super) failures: ListenerFailures,
     pub(super) admin: (AdminListeners, admin::Listeners),
     pub(super) token: Option<admin::Token>,
     pub(super) gossip: peers::Identity,
@@ -55,31 +55,34 @@ pub(super) struct Prepared {
 pub(super) fn load_start_configuration(
     options: &RunOptions,
     launcher: &Launcher,
-    inherited: &Inherited,
-) -> Result<(Valid, bool), RunError> {
+    inherited: &InheritedFromOldDaemon,
+) -> Result<(ValidatedConfig, bool), RunError> {
     let (files, before) = if let Some(old) = &inherited.predecessor {
         // In an upgrade, read the files here. The launcher may still be the earlier version, which
         // might not understand the new file.
-        (Files::read(&options.config), Before::Running(&old.running))
+        (
+            ConfigFiles::read(&options.config),
+            NodeStateAtValidation::Running(&old.running),
+        )
     } else if let Some(files) = launcher
         .last_applied_config_files()
-        .map_err(|error| launcher_read_error(&error))?
+        .map_err(|error| launcher_config_read_error(&error))?
     {
-        (files, Before::Crashed)
+        (files, NodeStateAtValidation::Crashed)
     } else {
         (
             launcher
                 .read_config_files()
-                .map_err(|error| launcher_read_error(&error))?,
-            Before::Stopped,
+                .map_err(|error| launcher_config_read_error(&error))?,
+            NodeStateAtValidation::Stopped,
         )
     };
-    let valid = validate(
+    let valid = validate_config_files(
         &files,
         |config| identify_node(config, options.node.as_deref(), inherited),
         before,
     )?;
-    Ok((valid, matches!(before, Before::Crashed)))
+    Ok((valid, matches!(before, NodeStateAtValidation::Crashed)))
 }
 
 /// Finds this node's name and address, and refuses a new name during an upgrade. `node` is the name
@@ -87,7 +90,7 @@ pub(super) fn load_start_configuration(
 fn identify_node(
     config: &Config,
     node: Option<&str>,
-    inherited: &Inherited,
+    inherited: &InheritedFromOldDaemon,
 ) -> Result<Identity, Failure> {
     let identity = config::identify(config, node, &ThisHost)?;
     match inherited
@@ -111,13 +114,13 @@ fn identify_node(
 /// and removes the VIPs. During an upgrade no guard is started yet, and nothing changes for
 /// clients.
 pub(super) fn open_sockets_and_start_guard(
-    valid: Valid,
+    valid: ValidatedConfig,
     launcher: &Arc<Launcher>,
     user: &User,
-    inherited: &mut Inherited,
+    inherited: &mut InheritedFromOldDaemon,
     has_crashed: bool,
-) -> Result<Prepared, Failure> {
-    let Valid {
+) -> Result<PreparedStart, Failure> {
+    let ValidatedConfig {
         node,
         digest,
         secrets,
@@ -135,7 +138,7 @@ pub(super) fn open_sockets_and_start_guard(
     // the collector.
     let tracing =
         user.run_unprivileged(|| Tracing::from_environment(&config.cluster.name, &identity.name));
-    let tracing = tracing.map_err(|error| privileges_error(&error))??;
+    let tracing = tracing.map_err(|error| drop_privileges_error(&error))??;
 
     let own = peers::Identity {
         name: identity.name.clone(),
@@ -145,11 +148,14 @@ pub(super) fn open_sockets_and_start_guard(
         incarnation: Incarnation(random()),
         cookies: random(),
     };
-    let socket = match inherited.sockets.take(&Purpose::Peers(identity.address)) {
+    let socket = match inherited
+        .sockets
+        .take(&SocketPurpose::Peers(identity.address))
+    {
         Some(socket) => socket,
         None => user
             .run_unprivileged(|| peers::bind(own.address))
-            .map_err(|error| privileges_error(&error))??,
+            .map_err(|error| drop_privileges_error(&error))??,
     };
     let peers = Peers::open(&own, &interfaces, socket)?;
     let admin = AdminListeners::open(&node, certificate, user, inherited, has_crashed)?;
@@ -157,9 +163,9 @@ pub(super) fn open_sockets_and_start_guard(
     let mut core = Core::new(core_settings(config, identity, &digest), clock::now());
     let instance = inherited
         .sockets
-        .take(&Purpose::Instance)
-        .and_then(Instance::inherit)
-        .unwrap_or_else(Instance::reserve_lowest_free);
+        .take(&SocketPurpose::Instance)
+        .and_then(DaemonInstanceNumber::inherit)
+        .unwrap_or_else(DaemonInstanceNumber::reserve_lowest_free);
     let needs_privileges = !interfaces.is_empty();
     let mut guard = GuardSupervisor::new(
         config,
@@ -188,13 +194,13 @@ pub(super) fn open_sockets_and_start_guard(
     } else {
         (
             inherited.take_or_open_service_listeners(config, launcher)?,
-            Failures::new(),
+            ListenerFailures::new(),
         )
     };
     if !has_crashed && let Some((_, failure)) = failures.pop_first() {
         return Err(failure);
     }
-    Ok(Prepared {
+    Ok(PreparedStart {
         node,
         digest,
         core,
@@ -210,7 +216,7 @@ pub(super) fn open_sockets_and_start_guard(
 }
 
 /// The error for a daemon that could not give up its privileges.
-pub(super) fn privileges_error(error: &io::Error) -> Failure {
+pub(super) fn drop_privileges_error(error: &io::Error) -> Failure {
     Failure::new(
         format!("can't run without privileges: {error}"),
         "please report it, with the kernel's version",

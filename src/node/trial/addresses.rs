@@ -31,18 +31,18 @@ const MAX_PROBED: usize = 128;
 /// A machine outside the cluster that uses an address which the new configuration file adds to a
 /// VIP.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Owner {
+pub(super) struct ForeignAddressOwner {
     pub(super) mac: Mac,
     /// Whether the machine has replied to the probe. If not, only an old entry of the neighbour
     /// table names it.
     pub(super) has_replied: bool,
 }
 
-pub(super) type UsedAddresses = BTreeMap<IpAddr, Owner>;
+pub(super) type UsedAddresses = BTreeMap<IpAddr, ForeignAddressOwner>;
 
 /// Probes the VIP addresses that `config` adds, on other threads, while this thread runs `work`.
 /// Returns the result of `work`, and the addresses that machines outside the cluster use.
-pub(super) fn probe_new_addresses_during<T>(
+pub(super) fn probe_new_vip_addresses_during<T>(
     config: &Config,
     baseline: &Baseline,
     work: impl FnOnce() -> T,
@@ -73,12 +73,12 @@ pub(super) fn probe_new_addresses_during<T>(
     })
 }
 
-fn find_foreign_owner(ip: IpAddr, baseline: &Baseline) -> Option<Owner> {
+fn find_foreign_owner(ip: IpAddr, baseline: &Baseline) -> Option<ForeignAddressOwner> {
     // A node that has reloaded before this one may hold the address already.
     let is_member = |mac| baseline.member_macs.contains(&mac);
     let AddressUse { mac, has_replied } = probe_address(ip, TIMEOUT, is_member);
     let mac = mac.filter(|mac| !is_member(*mac))?;
-    Some(Owner { mac, has_replied })
+    Some(ForeignAddressOwner { mac, has_replied })
 }
 
 /// The result of probing an IP address: whether a machine uses it, and which one.

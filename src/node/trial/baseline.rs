@@ -11,10 +11,11 @@ use crate::cluster::reload_messages::ExpectedNode;
 use crate::cluster::roster;
 use crate::setup::Node;
 use crate::setup::ports::Ports;
-use crate::setup::validation::Running;
+use crate::setup::validation::RunningNodeFacts;
 use chinthe_config::{self as config, Transport};
 use chinthe_core::{
-    AdminState, BackendId, CheckId, Contribution, Core, Mac, ServiceId, Time, Verdict, VipId,
+    AdminState, BackendId, CheckId, Core, Mac, PriorityContribution, ServiceId, Time, Verdict,
+    VipId,
 };
 use chinthe_wire::member_id;
 
@@ -31,7 +32,7 @@ pub struct Baseline {
     /// The other nodes that belong to the cluster and have to get a cluster-wide change of the
     /// configuration, by name.
     pub expected: BTreeMap<String, ExpectedNode>,
-    pub(crate) running: Running,
+    pub(crate) running: RunningNodeFacts,
     /// The configured ports that the node could not open after a crash.
     pub(super) missing_ports: Ports,
     /// The addresses and ports at which the node's services had a client in the last five minutes.
@@ -84,7 +85,7 @@ impl Baseline {
     pub(crate) fn new(
         core: &Core,
         node: &Node,
-        running: Running,
+        running: RunningNodeFacts,
         missing_ports: Ports,
         history: &ClientHistory,
         now: Time,
@@ -132,7 +133,8 @@ impl Baseline {
         let is_drained = core.overrides().node_state(name, now) != AdminState::Ready;
         let vips = config.vips.iter().map(|vip| {
             let fails = |track: &config::Track| {
-                core.tracked_contribution(vip.id, track.what) == Some(Contribution::Ineligible)
+                core.tracked_contribution(vip.id, track.what)
+                    == Some(PriorityContribution::Ineligible)
             };
             let is_held_here = core.holder(vip.id, now) == Some(member_id(name));
             let is_eligible = core.ineligibility(vip.id).is_none();

@@ -13,15 +13,18 @@ use chinthe_report::status::list;
 
 /// The error to report if `config` would cut off current clients of this node, by removing an
 /// address or port in use or by an `allow` that excludes them all. `None` if it wouldn't.
-pub(super) fn find_client_cutoff(config: &Config, baseline: &Baseline) -> Option<Failure> {
+pub(super) fn error_if_config_cuts_off_clients(
+    config: &Config,
+    baseline: &Baseline,
+) -> Option<Failure> {
     find_removed_addresses_in_use(config, baseline)
-        .or_else(|| find_allow_excluding_all_clients(config, baseline))
+        .or_else(|| find_allowlist_excluding_all_clients(config, baseline))
 }
 
 /// The error to report for the first service whose new `allow` admits none of its recent clients.
 /// `deny` is not checked: it names the clients that the operator wants to cut off, and during an
 /// attack those are the recent ones.
-fn find_allow_excluding_all_clients(config: &Config, baseline: &Baseline) -> Option<Failure> {
+fn find_allowlist_excluding_all_clients(config: &Config, baseline: &Baseline) -> Option<Failure> {
     for service in &config.services {
         let Some(running) = baseline.services.iter().find(|old| old.id == service.id) else {
             continue;

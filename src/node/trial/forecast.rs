@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::addresses::UsedAddresses;
 use super::baseline::{Baseline, RunningBackend, RunningService};
-use crate::cluster::reload_messages::{Finding, Forecast};
+use crate::cluster::reload_messages::{Finding, ReloadForecast};
 use crate::setup::ports::listen_addresses_overlap;
 use chinthe_config::interfaces::Interface;
 use chinthe_config::{
@@ -14,8 +14,8 @@ use chinthe_config::{
     duration_text,
 };
 use chinthe_core::{
-    BackendId, CheckResult, CommandFailure, Contribution, Outlook, ServiceId, Tracked, Verdict,
-    Weight,
+    BackendId, CheckResult, CommandFailure, PriorityContribution, ReloadOutlook, ServiceId,
+    Tracked, Verdict, Weight,
 };
 use chinthe_health::trial::{Results, TIME_LIMIT};
 use chinthe_report::status::list;
@@ -29,7 +29,7 @@ const LISTEN_HINT: &str = "if that is not intended, correct `listen` or the VIP'
 
 /// The predicted state of one service's backends after a reload with the new file.
 #[derive(Default)]
-struct Backends {
+struct PredictedBackends {
     has_usable: bool,
     /// The backends that the file makes unusable, each with the reason.
     failures: Vec<String>,
@@ -38,12 +38,12 @@ struct Backends {
     has_fault: bool,
 }
 
-struct Prediction<'a> {
+struct ReloadPredictor<'a> {
     config: &'a Config,
     baseline: &'a Baseline,
     results: &'a Results,
     interfaces: &'a [Interface],
-    backends: BTreeMap<ServiceId, Backends>,
+    backends: BTreeMap<ServiceId, PredictedBackends>,
 }
 
 pub(super) fn predict_reload_effects(
@@ -52,9 +52,9 @@ pub(super) fn predict_reload_effects(
     results: &Results,
     used: &UsedAddresses,
     interfaces: &[Interface],
-) -> Forecast {
+) -> ReloadForecast {
     if config.cluster.is_witness(&baseline.node) {
-        return Forecast::default();
+        return ReloadForecast::default();
     }
     let running = baseline.backends.iter().copied().collect();
     let backends = config.services.iter().map(|service| {
@@ -63,7 +63,7 @@ pub(super) fn predict_reload_effects(
             predict_backends(service, config, baseline, &running, results),
         )
     });
-    let prediction = Prediction {
+    let prediction = ReloadPredictor {
         config,
         baseline,
         results,
@@ -82,7 +82,7 @@ pub(super) fn predict_reload_effects(
         .iter()
         .map(|vip| prediction.predict_vip(vip, &unfit_groups, used));
 
-    let mut forecast = Forecast::default();
+    let mut forecast = ReloadForecast::default();
     for (subject, (outlook, failure)) in of_services.chain(of_vips).enumerate() {
         forecast.outlooks.push(char::from(outlook as u8));
         forecast.findings.extend(failure.map(|failure| Finding {
@@ -92,19 +92,20 @@ pub(super) fn predict_reload_effects(
     }
     // Gossip carries only the first findings.
     let mut findings = std::mem::take(&mut forecast.findings);
-    findings.sort_by_key(|finding| forecast.outlook_at(finding.subject?));
+    findings.sort_by_key(|finding| forecast.outlook_of_service_or_vip(finding.subject?));
     let warnings = prediction.collect_warnings(used).into_iter();
     findings.extend(warnings.map(|failure| Finding {
         subject: None,
         failure,
     }));
-    Forecast {
+    ReloadForecast {
         findings,
         ..forecast
     }
 }
 
-/// The services and the VIPs in the order of [`Forecast::outlooks`], which is the same on all nodes.
+/// The services and the VIPs in the order of [`ReloadForecast::outlooks`], which is the same on all
+/// nodes.
 fn sorted_services_and_vips(config: &Config) -> (Vec<&Service>, Vec<&Vip>) {
     let mut services = Vec::from_iter(&config.services);
     services.sort_by_key(|service| service.id);
@@ -113,20 +114,23 @@ fn sorted_services_and_vips(config: &Config) -> (Vec<&Service>, Vec<&Vip>) {
     (services, vips)
 }
 
-impl Forecast {
+impl ReloadForecast {
     /// Adds to the forecast that the host's firewall would drop all clients of the `blocked`
     /// services of `config`. The caller determines these services, because a daemon isn't allowed
     /// to read the firewall's rules.
-    pub fn add_blocked_services(&mut self, config: &Config, blocked: &[ServiceId]) {
+    pub fn add_services_blocked_by_firewall(&mut self, config: &Config, blocked: &[ServiceId]) {
         let mut outlooks: Vec<char> = self.outlooks.chars().collect();
         let (services, vips) = sorted_services_and_vips(config);
-        outlooks.resize(services.len() + vips.len(), char::from(Outlook::Idle as u8));
+        outlooks.resize(
+            services.len() + vips.len(),
+            char::from(ReloadOutlook::Idle as u8),
+        );
         for (subject, service) in services.into_iter().enumerate() {
             if !blocked.contains(&service.id) {
                 continue;
             }
-            if self.outlook_at(subject) != Some(Outlook::Breaks) {
-                outlooks[subject] = char::from(Outlook::Loses as u8);
+            if self.outlook_of_service_or_vip(subject) != Some(ReloadOutlook::Breaks) {
+                outlooks[subject] = char::from(ReloadOutlook::Loses as u8);
             }
             let failure = Failure::new(
                 format!(
@@ -150,8 +154,8 @@ fn predict_backends(
     baseline: &Baseline,
     running: &BTreeMap<BackendId, RunningBackend>,
     results: &Results,
-) -> Backends {
-    let mut sum = Backends::default();
+) -> PredictedBackends {
+    let mut sum = PredictedBackends::default();
     for backend in &service.backends {
         let name = &backend.name;
         let old = running.get(&backend.id);
@@ -208,21 +212,21 @@ fn is_backend_the_running_proxy(
         })
 }
 
-impl Prediction<'_> {
+impl ReloadPredictor<'_> {
     fn predict_service(
         &self,
         service: &Service,
         unfit_groups: &BTreeSet<&str>,
-    ) -> (Outlook, Option<Failure>) {
+    ) -> (ReloadOutlook, Option<Failure>) {
         let name = &service.name;
         let backends = &self.backends[&service.id];
         let failures = list("", backends.failures.iter().cloned(), "; ");
         if backends.has_usable {
             let is_fit = |vip: &Vip| !unfit_groups.contains(vip.elected_as());
             let outlook = if self.config.gets_clients(service.id, is_fit) {
-                Outlook::Serves
+                ReloadOutlook::Serves
             } else {
-                Outlook::Idle
+                ReloadOutlook::Idle
             };
             let message = format!("some backends of `{name}` fail their check: {failures}");
             return (
@@ -236,7 +240,7 @@ impl Prediction<'_> {
         if backends.failures.is_empty() {
             let message = format!("the file removes the last usable backend of `{name}`");
             return (
-                Outlook::Idle,
+                ReloadOutlook::Idle,
                 is_served.then(|| Failure::new(message, "`chinthe status` lists the backends")),
             );
         }
@@ -248,11 +252,11 @@ impl Prediction<'_> {
             !is_tracked && self.is_held_here(vip)
         };
         let outlook = if !is_served {
-            Outlook::Idle
+            ReloadOutlook::Idle
         } else if self.config.vips_of(service.id).any(stays_here) {
-            Outlook::Breaks
+            ReloadOutlook::Breaks
         } else {
-            Outlook::Loses
+            ReloadOutlook::Loses
         };
         let message = format!("no backend of `{name}` is usable with the new file: {failures}");
         (outlook, Some(Failure::new(message, BACKEND_HINT)))
@@ -263,15 +267,15 @@ impl Prediction<'_> {
         vip: &Vip,
         unfit_groups: &BTreeSet<&str>,
         used: &UsedAddresses,
-    ) -> (Outlook, Option<Failure>) {
+    ) -> (ReloadOutlook, Option<Failure>) {
         let name = &vip.name;
         if let Some(failure) =
             find_address_conflict(vip, used, true).or_else(|| self.find_lost_listeners(vip))
         {
-            return (Outlook::Breaks, Some(failure));
+            return (ReloadOutlook::Breaks, Some(failure));
         }
         if !unfit_groups.contains(vip.elected_as()) {
-            return (Outlook::Serves, None);
+            return (ReloadOutlook::Serves, None);
         }
         let mut group = self
             .config
@@ -288,20 +292,20 @@ impl Prediction<'_> {
                 format!("`{interface}` is down, or has no carrier"),
                 "`ip link` lists the interfaces",
             ),
-            (None, None) => return (Outlook::Idle, None),
+            (None, None) => return (ReloadOutlook::Idle, None),
         };
         let failure = Failure::new(
             format!("the node can't hold `{name}` with the new file: {reason}"),
             hint,
         );
         if is_held_here {
-            return (Outlook::Loses, Some(failure));
+            return (ReloadOutlook::Loses, Some(failure));
         }
         let is_eligible = self
             .baseline
             .running_vips_replaced_by(vip)
             .all(|old| old.is_eligible);
-        (Outlook::Idle, is_eligible.then_some(failure))
+        (ReloadOutlook::Idle, is_eligible.then_some(failure))
     }
 
     fn interface_without_link<'v>(&self, vip: &'v Vip) -> Option<&'v String> {
@@ -355,7 +359,7 @@ impl Prediction<'_> {
             reverse: track.reverse,
         };
         result.verdict != Verdict::Unknown
-            && weight.contribution_for_result(result) == Contribution::Ineligible
+            && weight.contribution_for_result(result) == PriorityContribution::Ineligible
     }
 
     /// Whether a tracked service works now, and would fail only because the new file removes its
@@ -411,7 +415,7 @@ impl Prediction<'_> {
 
     /// The services that this node serves now and that the new file keeps, each as a pair of the
     /// running service and its new configuration.
-    fn kept_services(&self) -> impl Iterator<Item = (&RunningService, &Service)> {
+    fn services_kept_by_new_config(&self) -> impl Iterator<Item = (&RunningService, &Service)> {
         let served = self.baseline.services.iter().filter(|old| old.is_served);
         served.filter_map(|old| {
             Some((
@@ -427,7 +431,7 @@ impl Prediction<'_> {
     fn find_lost_listeners(&self, vip: &Vip) -> Option<Failure> {
         let old_vip = self.baseline.running_vips_replaced_by(vip).next()?;
         let has_new_address = vip.ips().any(|ip| !old_vip.addresses.contains(&ip));
-        let (_, service) = self.kept_services().find(|(old, new)| {
+        let (_, service) = self.services_kept_by_new_config().find(|(old, new)| {
             let had_clients = client_facing_addresses(old, &old_vip.addresses)
                 .next()
                 .is_some();
@@ -474,7 +478,7 @@ impl Prediction<'_> {
                 .iter()
                 .any(|backend| self.results.backends.get(&backend.id) == Some(&None))
             {
-                warnings.push(missing_result_warning(&format!(
+                warnings.push(check_without_result_warning(&format!(
                     "the health check of `{}`",
                     service.name
                 )));
@@ -512,7 +516,7 @@ impl Prediction<'_> {
                 "if clients still use an old address, keep it in `addresses`",
             ));
         }
-        for (old, new) in self.kept_services() {
+        for (old, new) in self.services_kept_by_new_config() {
             if old.listen == new.listen && old.transport == new.transport {
                 continue;
             }
@@ -590,12 +594,12 @@ impl Prediction<'_> {
                 CHECK_HINT,
             )),
             None if matches!(check.kind, CheckKind::File(_)) => None,
-            None => Some(missing_result_warning(&format!("check `{name}`"))),
+            None => Some(check_without_result_warning(&format!("check `{name}`"))),
         }
     }
 }
 
-fn missing_result_warning(check: &str) -> Failure {
+fn check_without_result_warning(check: &str) -> Failure {
     let message = format!(
         "{check} had no result in the trial, which waits {} s at most",
         TIME_LIMIT.as_secs()

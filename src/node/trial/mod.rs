@@ -5,9 +5,9 @@
 //! |---|---|---|
 //! | the file alone | `chinthe_config::load` | `check`, and all below |
 //! | files, voters, interfaces, ports | `setup/validation.rs` | start, upgrade, and all below |
-//! | one run of the checks, and probes of new addresses | [`Trial::run_checks`], [`Trial::run_and_forecast`] | reload, `apply`, `doctor` |
+//! | one run of the checks, and probes of new addresses | [`ConfigTrial::run_checks`], [`ConfigTrial::run_and_forecast`] | reload, `apply`, `doctor` |
 //! | the addresses and ports that the file removes although clients use them, and an `allow` that refuses all clients | `cutoff.rs` | reload, `apply`, `doctor` |
-//! | the firewall, which only root can read | [`Forecast::add_blocked_services`] | the commands `reload` and `apply` |
+//! | the firewall, which only root can read | [`ReloadForecast::add_services_blocked_by_firewall`] | the commands `reload` and `apply` |
 //!
 //! A reload runs the trial in the daemon. `doctor` and `apply` run it in their own process, because
 //! their file needn't be the daemon's. They get the [`Baseline`] from the daemon. The reload of `apply`
@@ -24,9 +24,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use self::addresses::UsedAddresses;
-use crate::setup::errors::start_resource_error;
+use crate::setup::errors::out_of_resources_at_start_error;
 use crate::setup::ports::{Ports, probe_configured_ports, probe_port};
-use crate::setup::validation::{self, Before};
+use crate::setup::validation::{self, NodeStateAtValidation};
 use chinthe_config::{
     Backend, Config, Failure, HealthCheck, HealthCheckKind, Identity, Transport, interfaces,
 };
@@ -36,7 +36,7 @@ pub use self::addresses::{AddressUse, probe_address, probe_discard_port};
 pub use self::baseline::Baseline;
 pub(crate) use self::client_history::ClientHistory;
 pub use self::verdict::{Tolerance, judge_forecasts};
-pub use crate::cluster::reload_messages::{ExpectedNode, Forecast};
+pub use crate::cluster::reload_messages::{ExpectedNode, ReloadForecast};
 pub use crate::setup::ports::{PortState, PortUse, TriedPort};
 
 /// Fails if this host would refuse `config` at a start, or in a reload if there is a `baseline` of
@@ -52,12 +52,12 @@ pub fn validate_config_on_host(
         // Any port shows whether the host has the address.
         chinthe_peers::bind(SocketAddr::new(identity.address, 0))?;
     }
-    let before = baseline.map_or(Before::Stopped, |baseline| {
-        Before::Running(&baseline.running)
+    let before = baseline.map_or(NodeStateAtValidation::Stopped, |baseline| {
+        NodeStateAtValidation::Running(&baseline.running)
     });
     validation::check_config_against_host(config, identity, before, chinthe_config::files::open)?;
     if rustix::process::geteuid().is_root() {
-        validation::check_start_options(config)?;
+        validation::check_user_and_congestion_control(config)?;
     }
     Ok(())
 }
@@ -65,9 +65,9 @@ pub fn validate_config_on_host(
 /// The warning, if any, that `config` would cut off current clients, such as by removing an address
 /// or port in use. An upgrade uses only this part of the trial, and runs no checks.
 pub fn client_cutoff_warnings(config: &Config, baseline: &Baseline) -> Vec<Failure> {
-    let forecast = Forecast {
-        cutoff: cutoff::find_client_cutoff(config, baseline),
-        ..Forecast::default()
+    let forecast = ReloadForecast {
+        cutoff: cutoff::error_if_config_cuts_off_clients(config, baseline),
+        ..ReloadForecast::default()
     };
     judge_forecasts(&[(&baseline.node, &forecast)], Tolerance::Removals).unwrap_or_default()
 }
@@ -106,7 +106,7 @@ pub fn try_binding_ports<'a>(
 /// A dry run of a new configuration against other programs and machines: it runs the health checks
 /// and `[[check]]`s once, and probes new VIP addresses for conflicts.
 #[derive(Debug, Clone, Copy)]
-pub struct Trial<'a> {
+pub struct ConfigTrial<'a> {
     /// The new configuration that the trial tests.
     pub config: &'a Config,
     /// The running configuration. The trial skips the checks that are the same in it. With `None`
@@ -114,7 +114,7 @@ pub struct Trial<'a> {
     pub running: Option<&'a Config>,
 }
 
-impl Trial<'_> {
+impl ConfigTrial<'_> {
     /// Runs the new and changed checks with the privileges of the calling thread. Blocks for up to 12 s.
     pub fn run_checks(self) -> Result<Results, Failure> {
         let running_services = self.running.iter().flat_map(|running| &running.services);
@@ -145,20 +145,21 @@ impl Trial<'_> {
         if let Some(running) = self.running {
             checks.retain(|check| !running.checks.contains(check));
         }
-        chinthe_health::trial::run(&services, checks).map_err(|error| start_resource_error(&error))
+        chinthe_health::trial::run(&services, checks)
+            .map_err(|error| out_of_resources_at_start_error(&error))
     }
 
     /// Runs the checks, probes the new addresses of VIPs, and predicts from the results what the
     /// new configuration would change on the running node (`baseline`). Blocks for up to 12 s.
-    pub fn run_and_forecast(self, baseline: &Baseline) -> Result<Forecast, Failure> {
+    pub fn run_and_forecast(self, baseline: &Baseline) -> Result<ReloadForecast, Failure> {
         let (results, used) =
-            addresses::probe_new_addresses_during(self.config, baseline, || self.run_checks());
+            addresses::probe_new_vip_addresses_during(self.config, baseline, || self.run_checks());
         Ok(self.build_forecast(baseline, &results?, &used))
     }
 
     /// Predicts what the new configuration would change on the running node (`baseline`), from
     /// existing `results` of [`run_checks`](Self::run_checks). Probes no addresses.
-    pub fn forecast_from_results(self, baseline: &Baseline, results: &Results) -> Forecast {
+    pub fn forecast_from_results(self, baseline: &Baseline, results: &Results) -> ReloadForecast {
         self.build_forecast(baseline, results, &UsedAddresses::new())
     }
 
@@ -167,9 +168,9 @@ impl Trial<'_> {
         baseline: &Baseline,
         results: &Results,
         used: &UsedAddresses,
-    ) -> Forecast {
-        Forecast {
-            cutoff: cutoff::find_client_cutoff(self.config, baseline),
+    ) -> ReloadForecast {
+        ReloadForecast {
+            cutoff: cutoff::error_if_config_cuts_off_clients(self.config, baseline),
             ..forecast::predict_reload_effects(
                 self.config,
                 baseline,

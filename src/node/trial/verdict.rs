@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster::reload_messages::Forecast;
+use crate::cluster::reload_messages::ReloadForecast;
 use chinthe_config::{ErrorReport, Failure};
-use chinthe_core::Outlook;
+use chinthe_core::ReloadOutlook;
 use chinthe_report::status::list;
 
 /// Which predicted effects of a new configuration file are accepted with a warning. All others make
@@ -34,7 +34,7 @@ impl Tolerance {
 /// would cause an outage or cut clients off and `tolerance` doesn't allow that. `forecasts` has
 /// each node's name and its forecast for that same file.
 pub fn judge_forecasts(
-    forecasts: &[(&str, &Forecast)],
+    forecasts: &[(&str, &ReloadForecast)],
     tolerance: Tolerance,
 ) -> Result<Vec<Failure>, ErrorReport> {
     let subjects = forecasts
@@ -44,9 +44,9 @@ pub fn judge_forecasts(
     let is_outage = |subject: &usize| {
         let outlooks: Vec<_> = forecasts
             .iter()
-            .filter_map(|(_, forecast)| forecast.outlook_at(*subject))
+            .filter_map(|(_, forecast)| forecast.outlook_of_service_or_vip(*subject))
             .collect();
-        Outlook::is_outage(&outlooks)
+        ReloadOutlook::is_outage(&outlooks)
     };
     let outages: BTreeSet<usize> = (0..subjects.unwrap_or(0)).filter(is_outage).collect();
     let cutoffs = merge_findings(forecasts, |forecast| forecast.cutoff.iter().collect());
@@ -85,8 +85,8 @@ pub fn judge_forecasts(
 /// Collects the findings that `select` returns for each node's forecast, and prefixes each message
 /// with the names of the nodes that have it. Equal findings of several nodes appear once.
 fn merge_findings(
-    forecasts: &[(&str, &Forecast)],
-    select: impl Fn(&Forecast) -> Vec<&Failure>,
+    forecasts: &[(&str, &ReloadForecast)],
+    select: impl Fn(&ReloadForecast) -> Vec<&Failure>,
 ) -> Vec<Failure> {
     let mut merged: Vec<(&Failure, BTreeSet<&str>)> = Vec::new();
     for (node, forecast) in forecasts {

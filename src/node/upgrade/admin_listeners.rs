@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::{Inherited, Purpose, Sockets};
+use super::{HandoverSockets, InheritedFromOldDaemon, SocketPurpose};
 use crate::setup::Node;
-use crate::setup::errors::start_resource_error;
-use crate::setup::ports::node_port_error;
+use crate::setup::errors::out_of_resources_at_start_error;
+use crate::setup::ports::admin_node_port_bind_error;
 use chinthe_config::{Admin, Failure};
 use chinthe_privileged::launcher::privileges::User;
 use chinthe_report::admin::{self, BindError, Certificate, NodeListener};
@@ -19,7 +19,7 @@ use chinthe_report::admin::{self, BindError, Certificate, NodeListener};
 pub(crate) struct AdminListeners {
     node_port: watch::Sender<Option<NodeListener>>,
     /// Copies of the listeners of `admin.listen` and `admin.socket`, to pass to a new daemon.
-    copies: Sockets,
+    copies: HandoverSockets,
     /// While this is true, the admin server accepts no clients. It is true at the start until this
     /// daemon has published its first status, and again after a new daemon has replaced this one.
     pub(crate) pause: watch::Sender<bool>,
@@ -33,12 +33,12 @@ impl AdminListeners {
         node: &Node,
         certificate: Option<Certificate>,
         user: &User,
-        inherited: &mut Inherited,
+        inherited: &mut InheritedFromOldDaemon,
         has_crashed: bool,
     ) -> Result<(Self, admin::Listeners), Failure> {
         let config = &node.config;
         let mut listeners = admin::Listeners::default();
-        let mut copies = Sockets::default();
+        let mut copies = HandoverSockets::default();
         let refuse_or_warn = |failure: Failure| {
             if !has_crashed {
                 return Err(failure);
@@ -51,14 +51,14 @@ impl AdminListeners {
                 Ok(listener) => {
                     let listener = listeners.tcp.insert(listener);
                     copies
-                        .add_copy(Purpose::Admin(address), listener)
-                        .map_err(|error| start_resource_error(&error))?;
+                        .add_copy(SocketPurpose::Admin(address), listener)
+                        .map_err(|error| out_of_resources_at_start_error(&error))?;
                 }
                 Err(error) => refuse_or_warn(admin::tcp_failure(address, &error))?,
             }
         }
         if let Some(path) = &config.admin.socket {
-            let purpose = Purpose::AdminSocket(path.clone());
+            let purpose = SocketPurpose::AdminSocket(path.clone());
             let owner = if inherited.is_config_trial() {
                 None
             } else {
@@ -76,7 +76,7 @@ impl AdminListeners {
                     let listener = listeners.socket.insert(socket);
                     copies
                         .add_copy(purpose, listener)
-                        .map_err(|error| start_resource_error(&error))?;
+                        .map_err(|error| out_of_resources_at_start_error(&error))?;
                 }
                 Err(in_use @ BindError::SocketInUse(_)) => tracing::warn!("{in_use}"),
                 Err(BindError::Other(failure)) => refuse_or_warn(failure)?,
@@ -93,7 +93,7 @@ impl AdminListeners {
                 // A busy `node_port` doesn't prevent a restart or an upgrade of a node that already
                 // had it configured. The admin server retries until the port is free.
                 Err(_) if has_crashed || old_port == Some(address.port()) => {}
-                Err(error) => return Err(node_port_error(*address, &error)),
+                Err(error) => return Err(admin_node_port_bind_error(*address, &error)),
             }
         }
         let node_port = watch::Sender::new(node_port);
@@ -132,15 +132,15 @@ impl AdminListeners {
 
     /// Duplicates the sockets of all listeners of the admin server, to pass them to a new daemon in
     /// an upgrade.
-    pub(crate) fn copy_sockets(&self) -> io::Result<Sockets> {
-        let mut sockets = Sockets::default();
+    pub(crate) fn copy_sockets(&self) -> io::Result<HandoverSockets> {
+        let mut sockets = HandoverSockets::default();
         self.copies
             .iter()
             .try_for_each(|(purpose, socket)| sockets.add_copy(purpose.clone(), socket))?;
         if let Some(listener) = &*self.node_port.borrow()
             && let Some(socket) = listener.socket.get()
         {
-            sockets.add_copy(Purpose::Admin(listener.address), socket)?;
+            sockets.add_copy(SocketPurpose::Admin(listener.address), socket)?;
         }
         Ok(sockets)
     }
@@ -148,7 +148,7 @@ impl AdminListeners {
 
 /// Checks that `admin.node_port` is free, unless the running configuration `before` already listens
 /// on it.
-pub(crate) fn check_node_port_is_free(
+pub(crate) fn check_admin_node_port_is_free(
     before: &Admin,
     admin: &Admin,
     node: IpAddr,
@@ -168,5 +168,5 @@ pub(crate) fn check_node_port_is_free(
     }
     TcpListener::bind(address)
         .map(drop)
-        .map_err(|error| node_port_error(address, &error))
+        .map_err(|error| admin_node_port_bind_error(address, &error))
 }

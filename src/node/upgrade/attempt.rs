@@ -12,7 +12,10 @@ use serde::Serialize;
 use socket2::{Socket, Type};
 use tokio::sync::oneshot;
 
-use super::{Link, Message, PREPARE_TIMEOUT, Predecessor, Purpose, Sockets, upgrade_failure};
+use super::{
+    HandoverSockets, PREPARE_TIMEOUT, Predecessor, SocketPurpose, UpgradeLink, UpgradeMessage,
+    upgrade_failure,
+};
 use chinthe_config::{ErrorReport, Transport};
 use chinthe_core::Time;
 use chinthe_privileged::clock;
@@ -37,7 +40,7 @@ pub(crate) struct Requester {
 
 /// Why a new daemon starts.
 #[derive(Debug)]
-pub(crate) enum StartReason {
+pub(crate) enum NewDaemonReason {
     /// The new daemon replaces this one. `changed` lists the changed options if a reload needs the
     /// new daemon, and is `None` for an upgrade.
     Replace {
@@ -51,8 +54,8 @@ pub(crate) enum StartReason {
 
 /// An upgrade in progress, as the old daemon sees it: from the start of the new daemon process
 /// until that one has accepted the state or has failed.
-pub(crate) struct Attempt {
-    pub(crate) reason: StartReason,
+pub(crate) struct UpgradeAttempt {
+    pub(crate) reason: NewDaemonReason,
     /// The thread that starts the new daemon and waits until it is ready.
     thread: Option<JoinHandle<Result<NewDaemon, ErrorReport>>>,
     /// The new daemon, once it has reported that it is ready.
@@ -63,11 +66,11 @@ pub(crate) struct Attempt {
     pub(crate) reload_again: bool,
 }
 
-impl Attempt {
+impl UpgradeAttempt {
     /// Begins to track an upgrade, which has `PREPARE_TIMEOUT` to finish. `thread` starts the new
     /// daemon, and is the result of [`NewDaemon::start`].
     pub(crate) fn new(
-        reason: StartReason,
+        reason: NewDaemonReason,
         thread: JoinHandle<Result<NewDaemon, ErrorReport>>,
     ) -> Self {
         Self {
@@ -112,7 +115,7 @@ impl Attempt {
 /// A new daemon that is ready to take over. Dropping this closes the link, which makes that daemon
 /// exit.
 pub(crate) struct NewDaemon {
-    pub(crate) link: Link,
+    pub(crate) link: UpgradeLink,
     pub(crate) version: String,
     /// The digest of the new daemon's configuration.
     pub(crate) config: String,
@@ -130,11 +133,11 @@ impl NewDaemon {
         launcher: Arc<Launcher>,
         upgrade: bool,
         predecessor: Predecessor,
-        mut sockets: Sockets,
+        mut sockets: HandoverSockets,
         listeners: Receiver<io::Result<Socket>>,
     ) -> io::Result<JoinHandle<Result<Self, ErrorReport>>> {
         let deadline = clock::now() + PREPARE_TIMEOUT;
-        let start = move || -> io::Result<(Message, Link)> {
+        let start = move || -> io::Result<(UpgradeMessage, UpgradeLink)> {
             loop {
                 let listener = match listeners.recv_timeout(deadline.since(clock::now())) {
                     Ok(listener) => listener?,
@@ -153,30 +156,34 @@ impl NewDaemon {
                     .as_socket()
                     .ok_or(io::ErrorKind::InvalidData)?;
                 sockets.add(
-                    Purpose::Service(transport, address),
+                    SocketPurpose::Service(transport, address),
                     OwnedFd::from(listener),
                 );
             }
-            let (mut link, socket) = Link::pair()?;
+            let (mut link, socket) = UpgradeLink::pair()?;
             launcher.start_new_daemon(upgrade, socket.as_fd())?;
             drop(socket);
             for (purpose, socket) in sockets.into_vec() {
-                link.send_until(&Message::Socket(purpose), Some(socket.as_fd()), deadline)?;
+                link.send_until(
+                    &UpgradeMessage::Socket(purpose),
+                    Some(socket.as_fd()),
+                    deadline,
+                )?;
             }
-            link.send_until(&Message::Prepare(predecessor), None, deadline)?;
+            link.send_until(&UpgradeMessage::Prepare(predecessor), None, deadline)?;
             Ok((link.receive(deadline)?.0, link))
         };
         thread::Builder::new().name("upgrade".into()).spawn(|| {
             match start().map_err(|error| upgrade_failure(&error))? {
                 (
-                    Message::Ready {
+                    UpgradeMessage::Ready {
                         version,
                         config,
                         message_version,
                     },
                     link,
                 ) => {
-                    super::check_message_version(message_version)?;
+                    super::check_same_peer_protocol_version(message_version)?;
                     Ok(Self {
                         link,
                         version,
@@ -185,7 +192,7 @@ impl NewDaemon {
                         is_late: false,
                     })
                 }
-                (Message::Failed { report }, _) => Err(report),
+                (UpgradeMessage::Failed { report }, _) => Err(report),
                 _ => Err(upgrade_failure(&io::ErrorKind::InvalidData.into()).into()),
             }
         })

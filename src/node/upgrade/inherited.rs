@@ -8,8 +8,10 @@ use std::os::fd::{AsFd, BorrowedFd};
 use rustix::net::sockopt::{set_socket_reuseport, set_tcp_congestion, tcp_congestion};
 use socket2::{Domain, Socket, Type};
 
-use super::{Link, Message, PREPARE_TIMEOUT, Predecessor, Purpose, Sockets};
-use crate::setup::listeners::{self, Listener, Opened};
+use super::{
+    HandoverSockets, PREPARE_TIMEOUT, Predecessor, SocketPurpose, UpgradeLink, UpgradeMessage,
+};
+use crate::setup::listeners::{self, Listener, OpenedListeners};
 use chinthe_config::{self as config, Config, Failure, Transport};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
@@ -19,19 +21,19 @@ use chinthe_report::admin;
 /// What a new daemon receives from the old one at the start of an upgrade: its sockets, and facts
 /// about the running node. Empty at a normal start.
 #[derive(Default)]
-pub(crate) struct Inherited {
-    pub(crate) sockets: Sockets,
+pub(crate) struct InheritedFromOldDaemon {
+    pub(crate) sockets: HandoverSockets,
     pub(crate) predecessor: Option<Predecessor>,
 }
 
-impl Inherited {
-    pub(crate) fn receive_from_old_daemon(link: &mut Link) -> io::Result<Self> {
-        let mut sockets = Sockets::default();
+impl InheritedFromOldDaemon {
+    pub(crate) fn receive_from_old_daemon(link: &mut UpgradeLink) -> io::Result<Self> {
+        let mut sockets = HandoverSockets::default();
         let deadline = clock::now() + PREPARE_TIMEOUT;
         loop {
             match link.receive(deadline)? {
-                (Message::Socket(purpose), Some(socket)) => sockets.add(purpose, socket),
-                (Message::Prepare(mut predecessor), _) => {
+                (UpgradeMessage::Socket(purpose), Some(socket)) => sockets.add(purpose, socket),
+                (UpgradeMessage::Prepare(mut predecessor), _) => {
                     predecessor.running.ports = sockets.service_ports();
                     return Ok(Self {
                         sockets,
@@ -53,19 +55,19 @@ impl Inherited {
         &mut self,
         config: &Config,
         launcher: &Launcher,
-    ) -> Result<Opened, Failure> {
-        let mut opened = Opened::new();
+    ) -> Result<OpenedListeners, Failure> {
+        let mut opened = OpenedListeners::new();
         for listener in listeners::configured_listeners(config) {
             // A daemon that only tries the configuration must not take clients' datagrams from the
             // running one.
             if self
                 .predecessor
                 .as_ref()
-                .is_some_and(|old| old.is_trial && old.running.loses_datagrams_to(listener))
+                .is_some_and(|old| old.is_trial && old.running.would_lose_datagrams_to(listener))
             {
                 continue;
             }
-            let purpose = Purpose::Service(listener.transport, listener.address);
+            let purpose = SocketPurpose::Service(listener.transport, listener.address);
             let mut sockets: Vec<Socket> =
                 std::iter::from_fn(|| self.sockets.take(&purpose)).collect();
             if sockets.is_empty() {
@@ -114,10 +116,10 @@ impl Inherited {
         &mut self,
         address: SocketAddr,
     ) -> io::Result<TcpListener> {
-        if let Some(listener) = self.sockets.take(&Purpose::Admin(address)) {
+        if let Some(listener) = self.sockets.take(&SocketPurpose::Admin(address)) {
             return Ok(listener);
         }
-        let has_port = |purpose: &Purpose| matches!(purpose, Purpose::Admin(old) if old.port() == address.port());
+        let has_port = |purpose: &SocketPurpose| matches!(purpose, SocketPurpose::Admin(old) if old.port() == address.port());
         let old: Vec<_> = self
             .sockets
             .iter()

@@ -9,8 +9,8 @@ use rustix::net::{Shutdown, shutdown};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::Purpose;
-use crate::setup::validation::Running;
+use super::SocketPurpose;
+use crate::setup::validation::RunningNodeFacts;
 use chinthe_core::{ServiceId, Time};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::channel::{Channel, Received, poll_with_timeout};
@@ -31,15 +31,15 @@ pub(crate) struct Predecessor {
     /// Whether the new daemon is started only to test that it can start with the configuration, and
     /// will not take over.
     pub(crate) is_trial: bool,
-    pub(crate) running: Running,
+    pub(crate) running: RunningNodeFacts,
 }
 
 /// A message between the old and the new daemon, during an upgrade and afterwards.
 /// [`crate::upgrade`] shows their order.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Message {
+pub(crate) enum UpgradeMessage {
     /// Passes one socket, which is attached to the message, to the new daemon.
-    Socket(Purpose),
+    Socket(SocketPurpose),
     Prepare(Predecessor),
     Ready {
         version: String,
@@ -94,9 +94,9 @@ pub(crate) enum Message {
 }
 
 /// One end of the connection between an old daemon and a new one.
-pub(crate) struct Link(Channel);
+pub(crate) struct UpgradeLink(Channel);
 
-impl Link {
+impl UpgradeLink {
     pub(crate) fn new(socket: OwnedFd) -> Self {
         Self(Channel::new(socket))
     }
@@ -106,7 +106,7 @@ impl Link {
     }
 
     /// Sends a message to the other daemon. Never blocks: it fails if the socket is full.
-    pub(crate) fn send(&self, message: &Message) -> io::Result<()> {
+    pub(crate) fn send(&self, message: &UpgradeMessage) -> io::Result<()> {
         self.send_until(message, None, Time::ZERO)
     }
 
@@ -114,7 +114,7 @@ impl Link {
     /// larger than a packet. Never blocks.
     pub(super) fn send_with_memory_file(
         &self,
-        message: &Message,
+        message: &UpgradeMessage,
         content: &impl Serialize,
     ) -> io::Result<()> {
         self.send_until(message, Some(to_memory_file(content)?.as_fd()), Time::ZERO)
@@ -122,7 +122,7 @@ impl Link {
 
     pub(super) fn send_until(
         &self,
-        message: &Message,
+        message: &UpgradeMessage,
         attached: Option<BorrowedFd<'_>>,
         deadline: Time,
     ) -> io::Result<()> {
@@ -139,7 +139,10 @@ impl Link {
 
     /// Waits for the next message from the other daemon. Fails with `TimedOut` at the deadline, and
     /// with `BrokenPipe` if that daemon has ended. Skips messages that this version can't parse.
-    pub(crate) fn receive(&mut self, deadline: Time) -> io::Result<(Message, Option<OwnedFd>)> {
+    pub(crate) fn receive(
+        &mut self,
+        deadline: Time,
+    ) -> io::Result<(UpgradeMessage, Option<OwnedFd>)> {
         loop {
             match self.0.receive::<String>()? {
                 Received::Messages(texts, attached) => {
@@ -159,11 +162,11 @@ impl Link {
     pub(super) fn offer_state(&self, state: &impl Serialize, deadline: Time) -> io::Result<bool> {
         let (mut offer, socket) = Self::pair()?;
         offer.send_until(
-            &Message::State,
+            &UpgradeMessage::State,
             Some(to_memory_file(state)?.as_fd()),
             deadline,
         )?;
-        self.send_until(&Message::Offer, Some(socket.as_fd()), deadline)?;
+        self.send_until(&UpgradeMessage::Offer, Some(socket.as_fd()), deadline)?;
         drop(socket);
         let answer = offer.receive(deadline).or_else(|_| {
             // Withdraw the offer without a race. After the shutdown the new daemon can't send
@@ -171,7 +174,7 @@ impl Link {
             shutdown(&offer.0, Shutdown::Read)?;
             offer.receive(deadline)
         });
-        Ok(matches!(answer, Ok((Message::Accepted, _))))
+        Ok(matches!(answer, Ok((UpgradeMessage::Accepted, _))))
     }
 
     /// Waits for the old daemon to offer its state, and accepts it. `None` if the offer was
@@ -180,15 +183,18 @@ impl Link {
         &mut self,
         deadline: Time,
     ) -> io::Result<Option<T>> {
-        let (Message::Offer, Some(socket)) = self.receive(deadline)? else {
+        let (UpgradeMessage::Offer, Some(socket)) = self.receive(deadline)? else {
             return Err(io::ErrorKind::InvalidData.into());
         };
         let mut offer = Self::new(socket);
-        let Ok((Message::State, Some(file))) = offer.receive(deadline) else {
+        let Ok((UpgradeMessage::State, Some(file))) = offer.receive(deadline) else {
             return Ok(None);
         };
         let state = from_memory_file(file.into())?;
-        Ok(offer.send(&Message::Accepted).is_ok().then_some(state))
+        Ok(offer
+            .send(&UpgradeMessage::Accepted)
+            .is_ok()
+            .then_some(state))
     }
 
     fn wait_until_ready(&self, event: PollFlags, deadline: Time) -> io::Result<()> {
@@ -202,7 +208,7 @@ impl Link {
     }
 }
 
-impl AsFd for Link {
+impl AsFd for UpgradeLink {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
@@ -214,8 +220,8 @@ mod tests {
 
     #[test]
     fn a_new_daemon_that_is_too_late_cannot_accept_the_state() {
-        let (old, new) = Link::pair().unwrap();
-        let mut new = Link::new(new);
+        let (old, new) = UpgradeLink::pair().unwrap();
+        let mut new = UpgradeLink::new(new);
         assert!(!old.offer_state(&7, Time::ZERO).unwrap());
         assert_eq!(new.accept_state::<u8>(Time::ZERO).unwrap(), None);
         let later = clock::now() + std::time::Duration::from_secs(60);
@@ -226,7 +232,7 @@ mod tests {
 
     #[test]
     fn messages_and_fields_of_a_later_version_are_ignored() {
-        let (old, new) = Link::pair().unwrap();
+        let (old, new) = UpgradeLink::pair().unwrap();
         for text in [
             r#""Later""#,
             r#"{"Running":{"has_forwarder":true,"later":1}}"#,
@@ -234,9 +240,9 @@ mod tests {
             old.0.send(&text, None).unwrap();
         }
         assert!(matches!(
-            Link::new(new).receive(Time::ZERO),
+            UpgradeLink::new(new).receive(Time::ZERO),
             Ok((
-                Message::Running {
+                UpgradeMessage::Running {
                     has_forwarder: true
                 },
                 None

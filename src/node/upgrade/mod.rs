@@ -34,12 +34,12 @@ use std::time::Duration;
 
 use chinthe_config::Failure;
 
-pub(crate) use self::admin_listeners::{AdminListeners, check_node_port_is_free};
-pub(crate) use self::attempt::{Attempt, NewDaemon, Requester, StartReason};
-pub(crate) use self::inherited::Inherited;
-pub(crate) use self::link::{Link, Message, Predecessor};
-pub(crate) use self::old_daemons::{OldDaemons, Replaced, read_connection_list};
-pub(crate) use self::sockets::{Purpose, Sockets};
+pub(crate) use self::admin_listeners::{AdminListeners, check_admin_node_port_is_free};
+pub(crate) use self::attempt::{NewDaemon, NewDaemonReason, Requester, UpgradeAttempt};
+pub(crate) use self::inherited::InheritedFromOldDaemon;
+pub(crate) use self::link::{Predecessor, UpgradeLink, UpgradeMessage};
+pub(crate) use self::old_daemons::{OldDaemons, ReplacedDaemon, read_connection_list};
+pub(crate) use self::sockets::{HandoverSockets, SocketPurpose};
 
 /// How long a new daemon may take to become ready in an upgrade. This is shorter than the time that
 /// `reload --cluster` waits for a node's answer.
@@ -61,7 +61,7 @@ pub(crate) fn upgrade_failure(error: &io::Error) -> Failure {
 
 /// Refuses an upgrade if `message_version`, the other daemon's version of the protocol between
 /// nodes, differs from that of this binary. The node would lose its contact with the cluster.
-pub(crate) fn check_message_version(message_version: u8) -> Result<(), Failure> {
+pub(crate) fn check_same_peer_protocol_version(message_version: u8) -> Result<(), Failure> {
     if message_version == chinthe_wire::message::VERSION {
         return Ok(());
     }

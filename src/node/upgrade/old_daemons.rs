@@ -1,5 +1,5 @@
 //! Old daemons, which an upgrade has replaced and which only finish their open connections.
-//! `Replaced` is the old daemon's side, and `OldDaemons` that of the running daemon.
+//! `ReplacedDaemon` is the old daemon's side, and `OldDaemons` that of the running daemon.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
@@ -10,9 +10,9 @@ use std::sync::mpsc::Receiver;
 use std::thread;
 use std::time::Duration;
 
-use super::{Link, Message, Purpose, Sockets};
+use super::{HandoverSockets, SocketPurpose, UpgradeLink, UpgradeMessage};
 use chinthe_config::Service;
-use chinthe_core::limits::{self, OldLoads};
+use chinthe_core::limits::{self, OldDaemonLoads};
 use chinthe_core::{BackendId, BackendLoads, Core, Endpoint, EndpointId, ServiceId, Time};
 use chinthe_privileged::clock;
 use chinthe_privileged::guard::Guard;
@@ -37,8 +37,8 @@ const FIRST_REPORT_POLL: Duration = Duration::from_millis(2);
 /// requests that it has accepted. One of them is the request for the upgrade.
 const ADMIN_TIME: Duration = Duration::from_millis(600);
 
-/// The content of [`Message::Traffic`]: an old daemon's open connections and newly relayed bytes,
-/// for each service and backend.
+/// The content of [`UpgradeMessage::Traffic`]: an old daemon's open connections and newly relayed
+/// bytes, for each service and backend.
 type TrafficReport = Vec<((ServiceId, BackendId), Traffic)>;
 
 /// The running daemon's links to the daemons that upgrades have replaced, and that still finish
@@ -53,15 +53,15 @@ pub(crate) struct OldDaemons {
 }
 
 struct OldDaemon {
-    link: Link,
+    link: UpgradeLink,
     /// This old daemon's latest report of its open connections and relayed bytes.
     traffic: TrafficReport,
     /// Whether this old daemon has been sent the current pools, the usable backends of each
     /// service.
     has_pools: bool,
-    loads: OldLoads,
-    /// Whether this old daemon has ever sent [`Message::Loads`]. Version 0.6 doesn't, so its load
-    /// on each backend is estimated.
+    loads: OldDaemonLoads,
+    /// Whether this old daemon has ever sent [`UpgradeMessage::Loads`]. Version 0.6 doesn't, so its
+    /// load on each backend is estimated.
     has_sent_loads: bool,
     /// When this old daemon was last sent new shares of the backends' `max_connections`. Load
     /// reports that it has made before applying them are ignored.
@@ -75,7 +75,7 @@ impl OldDaemon {
     /// Estimates the connections at each backend address for an old daemon of version 0.6, which
     /// reports only a total for each backend. The total is divided equally among the backend's
     /// addresses.
-    fn estimate_loads(&mut self, core: &Core) {
+    fn estimate_backend_connection_counts(&mut self, core: &Core) {
         self.loads.clear();
         for ((_, id), traffic) in &self.traffic {
             let endpoints = core
@@ -91,12 +91,12 @@ impl OldDaemon {
 }
 
 impl OldDaemons {
-    pub(crate) fn add(&mut self, link: Link) {
+    pub(crate) fn add(&mut self, link: UpgradeLink) {
         self.daemons.push(OldDaemon {
             link,
             traffic: Vec::new(),
             has_pools: false,
-            loads: OldLoads::new(),
+            loads: OldDaemonLoads::new(),
             has_sent_loads: false,
             placed_at: Time::ZERO,
             awaited_until: Some(clock::now() + FIRST_REPORT_TIMEOUT),
@@ -104,13 +104,13 @@ impl OldDaemons {
         self.read_at = Time::ZERO;
     }
 
-    pub(crate) fn copy_links(&self, to: &mut Sockets) -> io::Result<()> {
+    pub(crate) fn copy_link_sockets(&self, to: &mut HandoverSockets) -> io::Result<()> {
         self.daemons
             .iter()
-            .try_for_each(|daemon| to.add_copy(Purpose::OldDaemon, &daemon.link))
+            .try_for_each(|daemon| to.add_copy(SocketPurpose::OldDaemon, &daemon.link))
     }
 
-    pub(crate) fn has_reached_limit(&self) -> bool {
+    pub(crate) fn has_reached_max_daemon_count(&self) -> bool {
         self.daemons.len() >= MAX_OLD_DAEMONS
     }
 
@@ -125,7 +125,7 @@ impl OldDaemons {
             daemon.awaited_until.take_if(|until| now >= *until);
             loop {
                 match daemon.link.receive(Time::ZERO) {
-                    Ok((Message::Loads { shares_of }, Some(file))) => {
+                    Ok((UpgradeMessage::Loads { shares_of }, Some(file))) => {
                         daemon.has_sent_loads = true;
                         if shares_of >= daemon.placed_at
                             && let Ok(loads) = from_memory_file::<Vec<_>>(file.into())
@@ -133,7 +133,7 @@ impl OldDaemons {
                             daemon.loads = loads.into_iter().collect();
                         }
                     }
-                    Ok((Message::Traffic, Some(file))) => {
+                    Ok((UpgradeMessage::Traffic, Some(file))) => {
                         daemon.traffic = from_memory_file(file.into()).unwrap_or_default();
                         for (owner, traffic) in &daemon.traffic {
                             self.relayed.0.entry(*owner).or_default().bytes += traffic.bytes;
@@ -169,7 +169,7 @@ impl OldDaemons {
     /// Divides this node's shares of the backends' `max_connections` between the old daemons and
     /// the `proxy` of the running one. Returns the clients of all these daemons at each backend
     /// address, or `None` while an old daemon has not reported yet.
-    pub(crate) fn divide_backend_shares(
+    pub(crate) fn split_backend_limits_among_daemons(
         &mut self,
         core: &Core,
         proxy: &Proxy,
@@ -178,7 +178,7 @@ impl OldDaemons {
             return None;
         }
         for daemon in self.daemons.iter_mut().filter(|one| !one.has_sent_loads) {
-            daemon.estimate_loads(core);
+            daemon.estimate_backend_connection_counts(core);
         }
         let node = core.backend_shares();
         let before: Vec<_> = self.daemons.iter().map(|one| one.loads.clone()).collect();
@@ -193,7 +193,7 @@ impl OldDaemons {
             let shares = Vec::from_iter(limits::shares_of_old_daemon(&daemon.loads));
             match daemon
                 .link
-                .send_with_memory_file(&Message::Shares(now), &shares)
+                .send_with_memory_file(&UpgradeMessage::Shares(now), &shares)
             {
                 Ok(()) => daemon.placed_at = now,
                 Err(_) => daemon.loads = before,
@@ -234,37 +234,39 @@ impl OldDaemons {
         for daemon in &mut self.daemons {
             daemon.has_pools = daemon
                 .link
-                .send_with_memory_file(&Message::Pools, pools)
+                .send_with_memory_file(&UpgradeMessage::Pools, pools)
                 .is_ok();
         }
     }
 
     /// Whether some old daemon lacks the current pools (each service's usable backends), because it
     /// was just added or because sending them has failed.
-    pub(crate) fn has_daemon_without_pools(&self) -> bool {
+    pub(crate) fn has_daemon_with_stale_backend_pools(&self) -> bool {
         self.daemons.iter().any(|daemon| !daemon.has_pools)
     }
 
     /// Makes the old daemons cut the connections of clients that connected to one of `addresses`.
-    pub(crate) fn abandon_connections(&self, addresses: &[IpAddr]) {
-        self.send_to_all(&Message::Abandon(addresses.to_vec()));
+    pub(crate) fn abandon_connections_to_addresses(&self, addresses: &[IpAddr]) {
+        self.send_to_all(&UpgradeMessage::Abandon(addresses.to_vec()));
     }
 
     /// Makes the old daemons close their UDP listeners. Call this when this daemon closes a UDP
     /// listener or stops: their copies would keep the port, and take datagrams that no process
     /// reads.
     pub(crate) fn close_udp_listeners(&self) {
-        self.send_to_all(&Message::CloseUdpListeners);
+        self.send_to_all(&UpgradeMessage::CloseUdpListeners);
     }
 
-    /// Sends [`Message::List`] to each old daemon. Returns the sockets from which their lists of
-    /// connections can be read.
+    /// Sends [`UpgradeMessage::List`] to each old daemon. Returns the sockets from which their
+    /// lists of connections can be read.
     pub(crate) fn request_connection_lists(&self, service: Option<ServiceId>) -> Vec<UnixStream> {
         let request = |daemon: &OldDaemon| {
             let (reader, writer) = UnixStream::pair()?;
-            daemon
-                .link
-                .send_until(&Message::List(service), Some(writer.as_fd()), Time::ZERO)?;
+            daemon.link.send_until(
+                &UpgradeMessage::List(service),
+                Some(writer.as_fd()),
+                Time::ZERO,
+            )?;
             io::Result::Ok(reader)
         };
         // A request fails if the daemon has ended or hangs.
@@ -274,7 +276,7 @@ impl OldDaemons {
             .collect()
     }
 
-    fn send_to_all(&self, message: &Message) {
+    fn send_to_all(&self, message: &UpgradeMessage) {
         for daemon in &self.daemons {
             // The send fails only if the old daemon has ended or hangs.
             let _ = daemon.link.send(message);
@@ -284,8 +286,8 @@ impl OldDaemons {
 
 /// The state that a daemon keeps after an upgrade has replaced it, to finish its open client
 /// connections.
-pub(crate) struct Replaced {
-    pub(crate) link: Link,
+pub(crate) struct ReplacedDaemon {
+    pub(crate) link: UpgradeLink,
     pub(crate) services: Vec<Service>,
     pub(crate) pools: Pools,
     /// The proxy's counters as of the latest traffic report to the running daemon or, before the
@@ -296,7 +298,7 @@ pub(crate) struct Replaced {
     pub(crate) guard: Option<Guard>,
 }
 
-impl Replaced {
+impl ReplacedDaemon {
     /// Runs a replaced daemon until its last connection has ended or has exceeded its service's
     /// `drain_timeout`. Fails if the running daemon ends first. `background`, which keeps the admin
     /// server alive, is dropped after `ADMIN_TIME`.
@@ -328,18 +330,20 @@ impl Replaced {
                 }
             }
             match self.link.receive(now + REPORT_INTERVAL) {
-                Ok((Message::Abandon(addresses), _)) => proxy.abandon_connections(None, &addresses),
-                Ok((Message::CloseUdpListeners, _)) => proxy.close_listeners(),
-                Ok((Message::List(service), Some(socket))) => {
+                Ok((UpgradeMessage::Abandon(addresses), _)) => {
+                    proxy.abandon_connections(None, &addresses)
+                }
+                Ok((UpgradeMessage::CloseUdpListeners, _)) => proxy.close_listeners(),
+                Ok((UpgradeMessage::List(service), Some(socket))) => {
                     write_connection_list(proxy.list_connections(service), socket.into());
                 }
-                Ok((Message::Shares(at), Some(file))) => {
+                Ok((UpgradeMessage::Shares(at), Some(file))) => {
                     if let Ok(shares) = from_memory_file::<Vec<_>>(file.into()) {
                         proxy.set_shares(shares.into_iter().collect());
                     }
                     shares_of = at;
                 }
-                Ok((Message::Pools, Some(file))) => {
+                Ok((UpgradeMessage::Pools, Some(file))) => {
                     if let Ok(running) = from_memory_file(file.into()) {
                         self.apply_pools_of_running_daemon(&running, &mut plan, proxy);
                     }
@@ -364,7 +368,7 @@ impl Replaced {
         // After a failed send the running daemon keeps the last report, which has more places.
         let _ = self
             .link
-            .send_with_memory_file(&Message::Loads { shares_of }, &loads);
+            .send_with_memory_file(&UpgradeMessage::Loads { shares_of }, &loads);
     }
 
     fn report_traffic(&mut self, plan: &Plan, counters: Counters) {
@@ -390,7 +394,7 @@ impl Replaced {
         // After a failed send, the next report includes these bytes.
         if self
             .link
-            .send_with_memory_file(&Message::Traffic, &report)
+            .send_with_memory_file(&UpgradeMessage::Traffic, &report)
             .is_ok()
         {
             self.reported = counters;
@@ -418,8 +422,9 @@ impl Replaced {
     }
 }
 
-/// Answers [`Message::List`]: writes each of the `connections` to `socket` as a line of JSON. That
-/// happens on a thread of its own, which ends at the latest when the reader closes its socket.
+/// Answers [`UpgradeMessage::List`]: writes each of the `connections` to `socket` as a line of
+/// JSON. That happens on a thread of its own, which ends at the latest when the reader closes its
+/// socket.
 fn write_connection_list(connections: Receiver<OpenConnection>, socket: UnixStream) {
     let write = move || -> io::Result<()> {
         let mut socket = BufWriter::new(socket);
@@ -432,8 +437,8 @@ fn write_connection_list(connections: Receiver<OpenConnection>, socket: UnixStre
     let _ = thread::Builder::new().name("list".into()).spawn(write);
 }
 
-/// Reads from `socket` the open connections that an old daemon sends in reply to [`Message::List`].
-/// The list ends early if the daemon sends nothing for `timeout`.
+/// Reads from `socket` the open connections that an old daemon sends in reply to
+/// [`UpgradeMessage::List`]. The list ends early if the daemon sends nothing for `timeout`.
 pub(crate) fn read_connection_list(
     socket: UnixStream,
     timeout: Duration,

@@ -14,7 +14,7 @@ use chinthe_privileged::launcher::Role;
 
 /// The role of a socket that an old daemon passes to a new one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Purpose {
+pub(crate) enum SocketPurpose {
     /// A socket at which one proxy worker accepts the clients of a service, with its protocol and
     /// address.
     Service(Transport, SocketAddr),
@@ -35,32 +35,32 @@ pub(crate) enum Purpose {
 /// The sockets that pass from an old daemon to a new one. Those that are never taken out are closed
 /// when this is dropped.
 #[derive(Default)]
-pub(crate) struct Sockets(Vec<(Purpose, OwnedFd)>);
+pub(crate) struct HandoverSockets(Vec<(SocketPurpose, OwnedFd)>);
 
-impl Sockets {
-    pub(crate) fn add(&mut self, purpose: Purpose, socket: OwnedFd) {
+impl HandoverSockets {
+    pub(crate) fn add(&mut self, purpose: SocketPurpose, socket: OwnedFd) {
         self.0.push((purpose, socket));
     }
 
-    pub(crate) fn add_copy(&mut self, purpose: Purpose, socket: impl AsFd) -> io::Result<()> {
+    pub(crate) fn add_copy(&mut self, purpose: SocketPurpose, socket: impl AsFd) -> io::Result<()> {
         self.add(purpose, socket.as_fd().try_clone_to_owned()?);
         Ok(())
     }
 
-    pub(crate) fn take<T: From<OwnedFd>>(&mut self, purpose: &Purpose) -> Option<T> {
+    pub(crate) fn take<T: From<OwnedFd>>(&mut self, purpose: &SocketPurpose) -> Option<T> {
         let at = self.0.iter().position(|(has, _)| has == purpose)?;
         Some(self.0.remove(at).1.into())
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Purpose, BorrowedFd<'_>)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&SocketPurpose, BorrowedFd<'_>)> {
         self.0
             .iter()
             .map(|(purpose, socket)| (purpose, socket.as_fd()))
     }
 
     pub(super) fn service_ports(&self) -> BTreeSet<(Transport, SocketAddr)> {
-        let port = |purpose: &Purpose| match purpose {
-            Purpose::Service(transport, address) => Some((*transport, *address)),
+        let port = |purpose: &SocketPurpose| match purpose {
+            SocketPurpose::Service(transport, address) => Some((*transport, *address)),
             _ => None,
         };
         self.iter()
@@ -68,7 +68,7 @@ impl Sockets {
             .collect()
     }
 
-    pub(super) fn into_vec(self) -> Vec<(Purpose, OwnedFd)> {
+    pub(super) fn into_vec(self) -> Vec<(SocketPurpose, OwnedFd)> {
         self.0
     }
 }

@@ -11,14 +11,14 @@ use rustix::net::netlink::NETFILTER;
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 
 use crate::netlink::{
-    Attributes, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Version, attributes,
-    find_u32_attribute, ip_address, message, messages, netlink_port_id, octets, open_socket,
-    read_events, request,
+    Attributes, IpVersion, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL,
+    attribute_payloads, encode_netfilter_message, find_u32_attribute, ip_address, messages,
+    netlink_port_id, octets, open_socket, read_events, request,
 };
 use chinthe_config::Transport;
 
-use super::protocol::{Connection, Key};
-use super::settings::conntrack_setting;
+use super::protocol::{Connection, ConnectionKey};
+use super::settings::read_conntrack_sysctl;
 
 /// The bit of the conntrack mark that the rules set when the client has sent a FIN. It is a high
 /// bit because other software may use the lower ones.
@@ -136,7 +136,7 @@ impl Conntrack {
     /// the setting exists only once the kernel has loaded conntrack, and operators raise it when
     /// the table is full.
     pub(super) fn resize_event_buffer(&self) {
-        let count = conntrack_setting("nf_conntrack_max")
+        let count = read_conntrack_sysctl("nf_conntrack_max")
             .unwrap_or(0)
             .clamp(EVENT_COUNT.0, EVENT_COUNT.1);
         let size = (EVENT_SIZE * count) as usize;
@@ -165,7 +165,7 @@ impl Conntrack {
         let mut entries = Vec::new();
         for (bits, mask) in marks.chain(with_ended.then_some((ENDED, ENDED))) {
             entries.extend(
-                self.dump_marked(bits, mask)?
+                self.dump_entries_with_ct_mark(bits, mask)?
                     .iter()
                     .filter_map(|body| ConntrackEntry::read(body)),
             );
@@ -173,24 +173,27 @@ impl Conntrack {
         Ok(entries)
     }
 
-    fn dump_marked(&self, bits: u32, mask: u32) -> io::Result<Vec<Vec<u8>>> {
+    fn dump_entries_with_ct_mark(&self, bits: u32, mask: u32) -> io::Result<Vec<Vec<u8>>> {
         let filter = Attributes::new()
             .number(CTA_MARK, bits)
             .number(CTA_MARK_MASK, mask);
         request(
             &self.requests,
-            &message(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &filter),
+            &encode_netfilter_message(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &filter),
         )?
         .into_result()
     }
 
     /// Sends changes of conntrack entries to the kernel. Returns the connections that it has not
     /// added because another entry is in the way.
-    pub(super) fn apply(&self, changes: &[KernelChange]) -> io::Result<Vec<Connection>> {
+    pub(super) fn apply_and_return_conflicts(
+        &self,
+        changes: &[KernelChange],
+    ) -> io::Result<Vec<Connection>> {
         if changes.is_empty() {
             return Ok(Vec::new());
         }
-        let refused = request(&self.requests, &encode(changes))?.refused;
+        let refused = request(&self.requests, &encode_conntrack_changes(changes))?.refused;
         // Only `EEXIST` needs a repair. Any other error means that the connection has ended
         // meanwhile.
         let existing = refused
@@ -212,7 +215,7 @@ impl Conntrack {
         &mut self,
         is_selected: impl Fn(&Connection) -> bool,
     ) -> io::Result<bool> {
-        let mut ended = self.dump_marked(CLIENT_ENDED, CLIENT_ENDED)?;
+        let mut ended = self.dump_entries_with_ct_mark(CLIENT_ENDED, CLIENT_ENDED)?;
         ended.retain(|body| {
             let entry = ConntrackEntry::read(body).and_then(|entry| entry.as_forwarded_entry());
             entry.is_some_and(|entry| {
@@ -226,13 +229,13 @@ impl Conntrack {
         Ok(self.removals.len() == ended.len())
     }
 
-    pub(super) fn has_removals(&self) -> bool {
+    pub(super) fn has_queued_removals(&self) -> bool {
         !self.removals.is_empty()
     }
 
     /// Sends at most `MAX_CHANGES` of the queued requests that remove conntrack entries of closed
     /// connections, so that they don't delay the replication, which is more urgent.
-    pub(super) fn send_some_removals(&mut self) -> io::Result<()> {
+    pub(super) fn send_some_queued_removals(&mut self) -> io::Result<()> {
         let removals = self
             .removals
             .split_off(self.removals.len().saturating_sub(MAX_CHANGES));
@@ -251,7 +254,7 @@ impl AsFd for Conntrack {
 
 /// The conntrack entry of a forwarded connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Entry {
+pub struct ForwardedEntry {
     /// The addresses before and after DNAT and SNAT.
     pub connection: Connection,
     /// Whether the connection is opening, open or over.
@@ -278,7 +281,7 @@ pub enum EntryState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ConntrackEntry {
     /// The source and destination of the connection's first packet, before NAT.
-    pub(super) key: Key,
+    pub(super) key: ConnectionKey,
     /// The destination after DNAT.
     pub(super) destination: SocketAddr,
     /// The source after SNAT.
@@ -325,8 +328,9 @@ impl ConntrackEntry {
         let (destination, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
         let status = find_u32_attribute(entry, CTA_STATUS).unwrap_or(0);
         let mark = find_u32_attribute(entry, CTA_MARK).unwrap_or(0);
-        let tcp_state = tcp_attribute(entry, CTA_PROTOINFO_TCP_STATE);
-        let tcp_flags = tcp_attribute(entry, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL).unwrap_or(0);
+        let tcp_state = first_byte_of_tcp_attribute(entry, CTA_PROTOINFO_TCP_STATE);
+        let tcp_flags =
+            first_byte_of_tcp_attribute(entry, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL).unwrap_or(0);
         // The rules mark a connection as ended after both FINs or the backend's reset. A client's
         // reset may be forged, so it counts only if conntrack has accepted it, which the state
         // `CLOSE` shows.
@@ -340,7 +344,7 @@ impl ConntrackEntry {
             EntryState::Open
         };
         Some(Self {
-            key: Key { client, frontend },
+            key: ConnectionKey { client, frontend },
             destination,
             source,
             state,
@@ -360,15 +364,15 @@ impl ConntrackEntry {
 
     /// The connection, if the forwarder's rules have translated it: it has DNAT, and SNAT to the
     /// VIP. Entries of other software, for example Docker, have only DNAT.
-    pub(super) fn as_forwarded_entry(&self) -> Option<Entry> {
-        let Key { client, frontend } = self.key;
+    pub(super) fn as_forwarded_entry(&self) -> Option<ForwardedEntry> {
+        let ConnectionKey { client, frontend } = self.key;
         let connection = Connection {
             client,
             frontend,
             backend: self.destination,
             source_port: self.source.port(),
         };
-        (self.has_dnat() && self.source.ip() == frontend.ip()).then_some(Entry {
+        (self.has_dnat() && self.source.ip() == frontend.ip()).then_some(ForwardedEntry {
             connection,
             state: self.state,
         })
@@ -376,24 +380,28 @@ impl ConntrackEntry {
 }
 
 /// The first byte of one of the entry's TCP attributes.
-fn tcp_attribute(entry: &[u8], kind: u16) -> Option<u8> {
-    let tcp = attributes(attributes(entry, CTA_PROTOINFO).next()?, CTA_PROTOINFO_TCP).next()?;
-    attributes(tcp, kind).next()?.first().copied()
+fn first_byte_of_tcp_attribute(entry: &[u8], kind: u16) -> Option<u8> {
+    let tcp = attribute_payloads(
+        attribute_payloads(entry, CTA_PROTOINFO).next()?,
+        CTA_PROTOINFO_TCP,
+    )
+    .next()?;
+    attribute_payloads(tcp, kind).next()?.first().copied()
 }
 
 /// The source and the destination of one direction of an entry. `None` if it is not TCP, or is in
 /// another conntrack zone.
 fn read_tuple(entry: &[u8], kind: u16) -> Option<(SocketAddr, SocketAddr)> {
-    let tuple =
-        attributes(entry, kind).find(|tuple| attributes(tuple, CTA_TUPLE_ZONE).next().is_none())?;
-    let addresses = attributes(tuple, CTA_TUPLE_IP).next()?;
-    let ports = attributes(tuple, CTA_TUPLE_PROTO).next()?;
-    attributes(ports, CTA_PROTO_NUM).find(|number| *number == [Transport::Tcp.number()])?;
+    let tuple = attribute_payloads(entry, kind)
+        .find(|tuple| attribute_payloads(tuple, CTA_TUPLE_ZONE).next().is_none())?;
+    let addresses = attribute_payloads(tuple, CTA_TUPLE_IP).next()?;
+    let ports = attribute_payloads(tuple, CTA_TUPLE_PROTO).next()?;
+    attribute_payloads(ports, CTA_PROTO_NUM).find(|number| *number == [Transport::Tcp.number()])?;
     let end = |ipv4, ipv6, port| {
-        let address = attributes(addresses, ipv4)
-            .chain(attributes(addresses, ipv6))
+        let address = attribute_payloads(addresses, ipv4)
+            .chain(attribute_payloads(addresses, ipv6))
             .next()?;
-        let port = u16::from_be_bytes(attributes(ports, port).next()?.try_into().ok()?);
+        let port = u16::from_be_bytes(attribute_payloads(ports, port).next()?.try_into().ok()?);
         Some(SocketAddr::new(ip_address(address)?, port))
     };
     let source = end(CTA_IP_V4_SRC, CTA_IP_V6_SRC, CTA_PROTO_SRC_PORT)?;
@@ -408,24 +416,30 @@ fn read_tuple(entry: &[u8], kind: u16) -> Option<(SocketAddr, SocketAddr)> {
 fn removal_request_if_closed(body: &[u8]) -> Option<Vec<u8>> {
     let (header, entry) = body.split_first_chunk()?;
     if !matches!(
-        tcp_attribute(entry, CTA_PROTOINFO_TCP_STATE)?,
+        first_byte_of_tcp_attribute(entry, CTA_PROTOINFO_TCP_STATE)?,
         TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE
     ) {
         return None;
     }
     let (client, frontend) = read_tuple(entry, CTA_TUPLE_ORIG)?;
-    let key =
-        tuple(CTA_TUPLE_ORIG, client, frontend).bytes(CTA_ID, attributes(entry, CTA_ID).next()?);
-    Some(message(IPCTNL_MSG_CT_DELETE, NLM_F_ACK, 0, *header, &key))
+    let key = encode_tuple(CTA_TUPLE_ORIG, client, frontend)
+        .bytes(CTA_ID, attribute_payloads(entry, CTA_ID).next()?);
+    Some(encode_netfilter_message(
+        IPCTNL_MSG_CT_DELETE,
+        NLM_F_ACK,
+        0,
+        *header,
+        &key,
+    ))
 }
 
 /// Encodes conntrack changes as one netlink request. Each message has its index as its sequence
 /// number, and only the last one asks for an acknowledgement.
-pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
+pub(super) fn encode_conntrack_changes(changes: &[KernelChange]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (index, change) in changes.iter().enumerate() {
-        let Key { client, frontend } = change.key();
-        let key = tuple(CTA_TUPLE_ORIG, client, frontend);
+        let ConnectionKey { client, frontend } = change.key();
+        let key = encode_tuple(CTA_TUPLE_ORIG, client, frontend);
         let lasting = |time: Duration| key.clone().number(CTA_TIMEOUT, time.as_secs() as u32);
         let (kind, flags, attributes) = match change {
             KernelChange::Add(connection) => (
@@ -447,8 +461,14 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
         } else {
             flags
         };
-        let family = Version::of(frontend.ip()).family;
-        bytes.extend(message(kind, flags, index, [family, 0, 0, 0], &attributes));
+        let family = IpVersion::of(frontend.ip()).family;
+        bytes.extend(encode_netfilter_message(
+            kind,
+            flags,
+            index,
+            [family, 0, 0, 0],
+            &attributes,
+        ));
     }
     bytes
 }
@@ -464,19 +484,19 @@ fn with_established_nat_attributes(entry: Attributes, connection: &Connection) -
     entry
         // The reply tuple is given as it would be without NAT. The kernel applies DNAT and SNAT to
         // it.
-        .append(&tuple(CTA_TUPLE_REPLY, frontend, client))
+        .append(&encode_tuple(CTA_TUPLE_REPLY, frontend, client))
         .number(CTA_STATUS, IPS_CONFIRMED | IPS_ASSURED | IPS_SEEN_REPLY)
         .append(&accept_any_sequence_attributes(
             Attributes::new().bytes(CTA_PROTOINFO_TCP_STATE, &[TCP_CONNTRACK_ESTABLISHED]),
         ))
-        .nested(CTA_NAT_DST, &nat_range(backend))
+        .nested(CTA_NAT_DST, &encode_nat_range(backend))
         .nested(
             CTA_NAT_SRC,
-            &nat_range(SocketAddr::new(frontend.ip(), source_port)),
+            &encode_nat_range(SocketAddr::new(frontend.ip(), source_port)),
         )
 }
 
-fn tuple(kind: u16, from: SocketAddr, to: SocketAddr) -> Attributes {
+fn encode_tuple(kind: u16, from: SocketAddr, to: SocketAddr) -> Attributes {
     let (source, destination) = if to.is_ipv4() {
         (CTA_IP_V4_SRC, CTA_IP_V4_DST)
     } else {
@@ -495,7 +515,7 @@ fn tuple(kind: u16, from: SocketAddr, to: SocketAddr) -> Attributes {
     Attributes::new().nested(kind, &tuple)
 }
 
-fn nat_range(to: SocketAddr) -> Attributes {
+fn encode_nat_range(to: SocketAddr) -> Attributes {
     let port = Attributes::new().bytes(CTA_PROTONAT_PORT_MIN, &to.port().to_be_bytes());
     let address = if to.is_ipv4() {
         CTA_NAT_V4_MINIP
@@ -547,18 +567,18 @@ pub enum KernelChange {
     /// Add the entry of this connection, in place of any other with the same key.
     Add(Connection),
     /// Make the conntrack entry accept any TCP sequence number, and restart its timeout.
-    AcceptAnySequence(Key),
+    AcceptAnySequence(ConnectionKey),
     /// Restart the conntrack entry's timeout, with the five days of an established connection.
-    Renew(Key),
+    Renew(ConnectionKey),
     /// Give the entry the timeout of a closed connection.
-    Expire(Key),
+    Expire(ConnectionKey),
     /// Remove the conntrack entry with this key.
-    Remove(Key),
+    Remove(ConnectionKey),
 }
 
 impl KernelChange {
     /// The key of the conntrack entry that changes.
-    pub(super) fn key(&self) -> Key {
+    pub(super) fn key(&self) -> ConnectionKey {
         match self {
             Self::Add(connection) => connection.key(),
             Self::AcceptAnySequence(key)
@@ -575,14 +595,14 @@ mod tests {
 
     use super::*;
 
-    fn read_entry(body: &[u8]) -> Option<Entry> {
+    fn read_entry(body: &[u8]) -> Option<ForwardedEntry> {
         ConntrackEntry::read(body)?.as_forwarded_entry()
     }
 
     /// An entry as the kernel describes it. The backend replies to `source`.
     fn entry(connection: &Connection, source: SocketAddr, status: u32, mark: u32) -> Vec<u8> {
-        let attributes = tuple(CTA_TUPLE_ORIG, connection.client, connection.frontend)
-            .append(&tuple(CTA_TUPLE_REPLY, connection.backend, source))
+        let attributes = encode_tuple(CTA_TUPLE_ORIG, connection.client, connection.frontend)
+            .append(&encode_tuple(CTA_TUPLE_REPLY, connection.backend, source))
             .number(CTA_STATUS, status)
             .number(CTA_MARK, mark);
         [&[2, 0, 0, 0], attributes.as_bytes()].concat()

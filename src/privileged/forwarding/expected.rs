@@ -25,7 +25,7 @@ const MIN_TIME_LEFT: Duration = Duration::from_secs(60);
 
 /// The correction of a conntrack entry that contradicts the desired state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Repair {
+pub(super) enum ConntrackRepair {
     /// Remove the conntrack entry, so that the client's next packet passes the NAT rules again.
     Remove,
     /// Restart the conntrack entry's timeout.
@@ -51,15 +51,15 @@ impl DesiredState {
     }
 
     /// The repair that a dumped conntrack entry needs; `None` if the entry is correct.
-    pub(super) fn needed_repair(&self, entry: &ConntrackEntry) -> Option<Repair> {
+    pub(super) fn needed_repair(&self, entry: &ConntrackEntry) -> Option<ConntrackRepair> {
         let frontend = &self.held_frontend(entry.key.frontend);
         let is_opening = entry.state == EntryState::Opening;
         if entry.as_forwarded_entry().is_none() {
             // The entry was created before the NAT rules existed. Remove it only during the
             // handshake, so that the client's next SYN reaches a backend. An established connection
             // continues.
-            return (is_opening && (*frontend)?.usable_backends().next().is_some())
-                .then_some(Repair::Remove);
+            return (is_opening && (*frontend)?.backends_of_same_ip_version().next().is_some())
+                .then_some(ConntrackRepair::Remove);
         }
         // This node doesn't hold the VIP, so the entry is a replica. It only has to stay until a
         // takeover.
@@ -67,25 +67,25 @@ impl DesiredState {
             return entry
                 .time_left
                 .filter(|left| *left < MIN_TIME_LEFT)
-                .map(|_| Repair::Renew);
+                .map(|_| ConntrackRepair::Renew);
         };
         // The backend hasn't replied and gets no new connections any more. Without the entry, the
         // client's next SYN gets another backend.
         if is_opening && !entry.is_replied && !frontend.backends.contains(&entry.destination) {
-            return Some(Repair::Remove);
+            return Some(ConntrackRepair::Remove);
         }
         if !entry.is_half_closed {
             return None;
         }
         let time_left = entry.time_left?;
         if time_left <= RENEWED {
-            return Some(Repair::Renew);
+            return Some(ConntrackRepair::Renew);
         }
         let timeout = frontend
             .timeout
             .unwrap_or(HALF_CLOSED_TIMEOUT)
             .min(MAX_TIMEOUT);
-        (LIFETIME.saturating_sub(time_left) > timeout).then_some(Repair::Remove)
+        (LIFETIME.saturating_sub(time_left) > timeout).then_some(ConntrackRepair::Remove)
     }
 
     /// Whether another program's NAT rule has translated a connection that the forwarder's rules
@@ -96,7 +96,7 @@ impl DesiredState {
             && entry.as_forwarded_entry().is_none()
             && self
                 .held_frontend(entry.key.frontend)
-                .is_some_and(|own| own.usable_backends().next().is_some())
+                .is_some_and(|own| own.backends_of_same_ip_version().next().is_some())
     }
 }
 
@@ -104,7 +104,7 @@ impl DesiredState {
 mod tests {
     use super::*;
     use crate::forwarding::Connection;
-    use Repair::{Remove, Renew};
+    use ConntrackRepair::{Remove, Renew};
 
     fn address(host: u8, port: u16) -> SocketAddr {
         ([192, 0, 2, host], port).into()

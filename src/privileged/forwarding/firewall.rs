@@ -32,7 +32,7 @@ pub enum Admission {
 }
 
 /// An imagined packet of a forwarded connection, against which the firewall's rules are evaluated.
-struct Packet<'a> {
+struct SimulatedPacket<'a> {
     /// The names of the input and the output interface, if they are known.
     input: Option<&'a str>,
     output: Option<&'a str>,
@@ -40,7 +40,7 @@ struct Packet<'a> {
     is_reply: bool,
 }
 
-impl Packet<'_> {
+impl SimulatedPacket<'_> {
     fn family(&self) -> u8 {
         (if self.backend.is_ipv4() {
             libc::NFPROTO_IPV4
@@ -227,13 +227,13 @@ fn admission_by_each_chain(
     output: Option<&str>,
     backend: SocketAddr,
 ) -> Vec<Admission> {
-    let request = Packet {
+    let request = SimulatedPacket {
         input,
         output,
         backend,
         is_reply: false,
     };
-    let reply = Packet {
+    let reply = SimulatedPacket {
         input: output,
         output: input,
         backend,

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::launcher::scope::{Named, Scope};
+use crate::launcher::scope::{Scope, ScopeEntry};
 use crate::netlink::rule::FIRST_SOURCE_PORT;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_core::timing::SLOWEST;
@@ -19,10 +19,16 @@ pub(super) fn check_desired_state_in_scope(
     if desired.longest_lease > SLOWEST.max_address_lifetime() {
         return Err("no configuration has such long leases".into());
     }
-    scope.require_all_allowed(desired.interfaces.iter().cloned().map(Named::Interface))?;
+    scope.require_all_allowed(
+        desired
+            .interfaces
+            .iter()
+            .cloned()
+            .map(ScopeEntry::Interface),
+    )?;
     for frontend in &desired.frontends {
         let address = frontend.address;
-        if !has_scope_entry_for_frontend(scope, address, Named::Forwarded) {
+        if !has_scope_entry_for_frontend(scope, address, ScopeEntry::Forwarded) {
             return Err(format!(
                 "the configuration has no forwarded service at {address}"
             ));
@@ -52,7 +58,7 @@ pub(super) fn is_connection_in_scope(scope: &Scope, connection: &Connection) -> 
         .iter()
         .all(|end| end.is_ipv4() == frontend.is_ipv4())
         && source_port >= FIRST_SOURCE_PORT
-        && has_scope_entry_for_frontend(scope, frontend, Named::Forwarded)
+        && has_scope_entry_for_frontend(scope, frontend, ScopeEntry::Forwarded)
         && (is_backend_in_scope(scope, frontend, backend) || !ThisHost.is_local(backend.ip()))
 }
 
@@ -60,10 +66,13 @@ pub(super) fn is_connection_in_scope(scope: &Scope, connection: &Connection) -> 
 /// for a backend with a DNS name it accepts any address that is not on this host.
 fn is_backend_in_scope(scope: &Scope, frontend: SocketAddr, backend: SocketAddr) -> bool {
     let has_name = |port| {
-        has_scope_entry_for_frontend(scope, frontend, |listen| Named::DnsBackend(listen, port))
+        has_scope_entry_for_frontend(scope, frontend, |listen| {
+            ScopeEntry::DnsBackend(listen, port)
+        })
     };
-    has_scope_entry_for_frontend(scope, frontend, |listen| Named::Backend(listen, backend))
-        || (has_name(Some(backend.port())) || has_name(None)) && !ThisHost.is_local(backend.ip())
+    has_scope_entry_for_frontend(scope, frontend, |listen| {
+        ScopeEntry::Backend(listen, backend)
+    }) || (has_name(Some(backend.port())) || has_name(None)) && !ThisHost.is_local(backend.ip())
 }
 
 /// Whether `frontend` is at a configured VIP, and the scope contains `named(listen)`, where
@@ -71,10 +80,10 @@ fn is_backend_in_scope(scope: &Scope, frontend: SocketAddr, backend: SocketAddr)
 fn has_scope_entry_for_frontend(
     scope: &Scope,
     frontend: SocketAddr,
-    named: impl Fn(SocketAddr) -> Named,
+    named: impl Fn(SocketAddr) -> ScopeEntry,
 ) -> bool {
     let any = SocketAddr::new(chinthe_wire::any_address(frontend.ip()), frontend.port());
-    scope.allows(&Named::Vip(frontend.ip()))
+    scope.allows(&ScopeEntry::Vip(frontend.ip()))
         && [frontend, any]
             .into_iter()
             .any(|at| scope.allows(&named(at)))

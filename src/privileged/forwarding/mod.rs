@@ -45,22 +45,23 @@ use rustix::thread::CapabilitySet;
 
 use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, run_confined_helper_process};
-use crate::netlink::SpareOwner;
+use crate::netlink::SpareTableOwner;
 
 pub use crate::netlink::forward_rules::DroppingChain;
 
 pub use self::firewall::{Admission, ForwardFirewall, Obstruction, output_interface_towards};
-pub use self::settings::{conntrack_setting, missing_sysctl_for_config};
+pub use self::settings::{missing_sysctl_for_config, read_conntrack_sysctl};
 
 pub use self::protocol::{
-    Count, DesiredState, ForwarderReport, ForwarderState, Frontend, Missing, Order,
+    BackendConnectionCount, DesiredState, ForwarderReport, ForwarderState, ForwardingObstacle,
+    Frontend, Order,
 };
 
 // These types are public only for the simulator.
 pub use self::conntrack::KernelChange;
-pub use self::conntrack::{Entry, EntryState};
-pub use self::protocol::{Connection, ConnectionChange, Key, Message};
-pub use self::replica::Replica;
+pub use self::conntrack::{EntryState, ForwardedEntry};
+pub use self::protocol::{Connection, ConnectionChange, ConnectionKey, ReplicationMessage};
+pub use self::replica::ReplicatedConnections;
 
 /// Runs the forwarder process: `chinthe forwarder`, which only the launcher starts.
 pub fn main() -> ExitCode {
@@ -71,13 +72,13 @@ pub fn main() -> ExitCode {
 pub fn fuzz(bytes: &[u8]) {
     let peer = IpAddr::from([192, 0, 2, 22]);
     let now = Instant::now();
-    let mut replica = Replica::default();
+    let mut replica = ReplicatedConnections::default();
     replica.set_peers(&[peer].into(), || 0);
     for message in decode(bytes).unwrap_or_default() {
         replica.handle_message(peer, message, now);
         let _ = (
-            replica.due_messages(now),
-            conntrack::encode(&replica.take_kernel_changes(usize::MAX)),
+            replica.take_due_messages(now),
+            conntrack::encode_conntrack_changes(&replica.take_kernel_changes(usize::MAX)),
         );
     }
     let _ = conntrack::ConntrackEntry::read(bytes);
@@ -89,9 +90,9 @@ pub struct Forwarder(Channel);
 impl Forwarder {
     /// Starts a forwarder process. `owner` is the socket for its spare nftables table, the copy of
     /// its rules that survives `nft flush ruleset`. Without one there is no such copy.
-    pub fn start(launcher: &Launcher, owner: Option<&SpareOwner>) -> io::Result<Self> {
+    pub fn start(launcher: &Launcher, owner: Option<&SpareTableOwner>) -> io::Result<Self> {
         let (channel, socket) = Channel::pair()?;
-        if let Some(SpareOwner(owner)) = owner {
+        if let Some(SpareTableOwner(owner)) = owner {
             channel.send(&Order::UseSpareOwner, Some(owner.as_fd()))?;
         }
         launcher.start_helper_process(Role::Forwarder, socket.as_fd())?;

@@ -1,5 +1,5 @@
-//! The forwarder's own process. It passes orders and conntrack events to the [`Reconciler`], and
-//! carries out the changes that result.
+//! The forwarder's own process. It passes orders and conntrack events to the
+//! [`ConntrackReconciler`], and carries out the changes that result.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -13,10 +13,10 @@ use chinthe_wire::random;
 
 use super::conntrack::{Conntrack, MAX_CHANGES};
 use super::limits;
-use super::protocol::{DesiredState, Missing, Order};
-use super::reconciler::Reconciler;
+use super::protocol::{DesiredState, ForwardingObstacle, Order};
+use super::reconciler::ConntrackReconciler;
 use super::reporter::Reporter;
-use super::rules::Rules;
+use super::rules::ForwardingRules;
 use super::settings::own_addresses;
 
 /// After a conntrack event the forwarder waits this long for more, to handle them as a batch. That
@@ -44,8 +44,8 @@ pub(super) fn main(
         scope,
         refusal: None,
         conntrack: Conntrack::open()?,
-        rules: Rules::open()?,
-        reconciler: Reconciler::new(Instant::now()),
+        rules: ForwardingRules::open()?,
+        reconciler: ConntrackReconciler::new(Instant::now()),
         reporter: Reporter::new(unconfined, Instant::now()),
         is_stopped: false,
     };
@@ -60,10 +60,10 @@ struct ForwarderProcess {
     scope: Scope,
     /// Why the daemon's latest desired state was refused: it names something that the launcher's
     /// copy of the configuration doesn't allow.
-    refusal: Option<Missing>,
+    refusal: Option<ForwardingObstacle>,
     conntrack: Conntrack,
-    rules: Rules,
-    reconciler: Reconciler,
+    rules: ForwardingRules,
+    reconciler: ConntrackReconciler,
     reporter: Reporter,
     is_stopped: bool,
 }
@@ -73,7 +73,7 @@ impl ForwarderProcess {
         loop {
             let has_daemon = self.read_orders()?;
             if self.is_stopped {
-                return self.remove_rules_and_entries();
+                return self.remove_rules_and_conntrack_entries();
             }
             if !has_daemon {
                 // The daemon is gone. Write all pending entries to the kernel, because the next
@@ -81,8 +81,8 @@ impl ForwarderProcess {
                 self.apply_conntrack_changes(usize::MAX)?;
                 return self.clean_up_after_vips_expire();
             }
-            self.read_events()?;
-            let Reconciler {
+            self.read_conntrack_events()?;
+            let ConntrackReconciler {
                 replica, desired, ..
             } = &self.reconciler;
             if self.rules.restore_if_changed_or_refused(desired)
@@ -106,7 +106,7 @@ impl ForwarderProcess {
                 self.reconcile_with_conntrack_dump()?;
             }
             self.remove_closed_connections()?;
-            if !self.reconciler.replica.has_backlog() {
+            if !self.reconciler.replica.has_kernel_change_backlog() {
                 self.wait_for_events()?;
             }
         }
@@ -124,14 +124,14 @@ impl ForwarderProcess {
             }
             poll_with_timeout(&mut [PollFd::new(&self.rules, PollFlags::IN)], left)?;
         }
-        self.remove_rules_and_entries()
+        self.remove_rules_and_conntrack_entries()
     }
 
     /// Removes the forwarder's NAT rules and the conntrack entries of its connections from the
     /// kernel.
-    fn remove_rules_and_entries(mut self) -> io::Result<()> {
+    fn remove_rules_and_conntrack_entries(mut self) -> io::Result<()> {
         self.rules.remove(&self.reconciler.desired)?;
-        self.reconciler.replica.remove_all();
+        self.reconciler.replica.remove_all_from_local_kernel();
         self.apply_conntrack_changes(usize::MAX)
     }
 
@@ -139,7 +139,7 @@ impl ForwarderProcess {
         let replica = &self.reconciler.replica;
         let is_busy = replica.unconfirmed_change_count() > 0
             || replica.has_unreplicated_connections()
-            || self.conntrack.has_removals();
+            || self.conntrack.has_queued_removals();
         let sockets = [
             self.channel.as_fd(),
             self.rules.as_fd(),
@@ -192,7 +192,7 @@ impl ForwarderProcess {
 
     fn set_desired(&mut self, desired: DesiredState) -> io::Result<()> {
         let refusal = limits::check_desired_state_in_scope(&self.scope, &desired).err();
-        self.refusal = refusal.map(|reason| Missing {
+        self.refusal = refusal.map(|reason| ForwardingObstacle {
             reason,
             hint: OUT_OF_SCOPE.into(),
         });
@@ -220,7 +220,7 @@ impl ForwarderProcess {
         Ok(())
     }
 
-    fn read_events(&mut self) -> io::Result<()> {
+    fn read_conntrack_events(&mut self) -> io::Result<()> {
         let now = Instant::now();
         let has_lost = self
             .conntrack
@@ -234,7 +234,7 @@ impl ForwarderProcess {
     fn reconcile_with_conntrack_dump(&mut self) -> io::Result<()> {
         let began = Instant::now();
         self.conntrack.resize_event_buffer();
-        self.read_events()?;
+        self.read_conntrack_events()?;
         // Write the whole backlog to the kernel first. Entries that the dump lacks would count as
         // expired.
         self.apply_conntrack_changes(usize::MAX)?;
@@ -245,7 +245,7 @@ impl ForwarderProcess {
             .reconciler
             .begin_comparison(&dump, own_addresses(), began);
         self.apply_conntrack_changes(0)?;
-        self.read_events()?;
+        self.read_conntrack_events()?;
         self.reconciler
             .finish_comparison(comparison, Instant::now());
         self.apply_conntrack_changes(0)
@@ -255,7 +255,7 @@ impl ForwarderProcess {
     /// ports again on the new holder. If the VIP returned before such a connection is replicated,
     /// the old entry would send its packets to the wrong backend.
     fn remove_closed_connections(&mut self) -> io::Result<()> {
-        if !self.conntrack.has_removals()
+        if !self.conntrack.has_queued_removals()
             && std::mem::take(&mut self.reconciler.has_closed_connections)
         {
             let are_all = self.conntrack.queue_removal_of_closed(|closed| {
@@ -264,30 +264,34 @@ impl ForwarderProcess {
             // Entries that still wait for their last ACK are removed after the next comparison.
             self.reconciler.findings.has_unfinished_closes |= !are_all;
         }
-        self.conntrack.send_some_removals()
+        self.conntrack.send_some_queued_removals()
     }
 
     /// Sends the pending conntrack changes to the kernel, and up to `count` of the bulk changes
     /// that a flush or a takeover has queued.
     fn apply_conntrack_changes(&mut self, count: usize) -> io::Result<()> {
         for changes in self.reconciler.take_changes(count).chunks(MAX_CHANGES) {
-            let refused = self.conntrack.apply(changes)?;
+            let refused = self.conntrack.apply_and_return_conflicts(changes)?;
             if !refused.is_empty() {
                 // Read the events before replacing the entries that are in the way. The client may
                 // have begun a newer connection, whose entry must stay.
-                self.read_events()?;
-                let refused = self
-                    .conntrack
-                    .apply(&self.reconciler.changes_replacing_refused_entries(&refused))?;
+                self.read_conntrack_events()?;
+                let refused = self.conntrack.apply_and_return_conflicts(
+                    &self.reconciler.changes_replacing_refused_entries(&refused),
+                )?;
                 self.reconciler.port_conflicts.extend(refused);
             }
         }
-        if !self.reconciler.port_conflicts.is_empty() && !self.reconciler.replica.has_backlog() {
-            self.read_events()?;
+        if !self.reconciler.port_conflicts.is_empty()
+            && !self.reconciler.replica.has_kernel_change_backlog()
+        {
+            self.read_conntrack_events()?;
             for changes in self.reconciler.resolve_port_conflicts().chunks(MAX_CHANGES) {
                 // Even this can be refused, because a packet can create another entry between the
                 // removal and the addition. The next iteration tries again.
-                let refused = self.conntrack.apply(changes.as_flattened())?;
+                let refused = self
+                    .conntrack
+                    .apply_and_return_conflicts(changes.as_flattened())?;
                 self.reconciler.port_conflicts.extend(refused);
             }
         }

@@ -48,7 +48,7 @@ pub struct Frontend {
 impl Frontend {
     /// The [`backends`](Self::backends) of the frontend's IP version. The kernel has no NAT between
     /// the versions.
-    pub(super) fn usable_backends(&self) -> impl Iterator<Item = SocketAddr> {
+    pub(super) fn backends_of_same_ip_version(&self) -> impl Iterator<Item = SocketAddr> {
         self.backends
             .iter()
             .copied()
@@ -81,13 +81,13 @@ pub enum Order {
     Deliver {
         /// The address of the sending node.
         from: IpAddr,
-        /// Encoded [`Message`]s.
+        /// Encoded [`ReplicationMessage`]s.
         message: Vec<u8>,
     },
     /// Remove the NAT rules and end the forwarder process. The VIPs have left this node.
     Stop,
-    /// Use the attached socket of the [`SpareOwner`](crate::guard::SpareOwner) to write the spare
-    /// nftables table, the copy of the rules that survives `nft flush ruleset`.
+    /// Use the attached socket of the [`SpareTableOwner`](crate::guard::SpareTableOwner) to write
+    /// the spare nftables table, the copy of the rules that survives `nft flush ruleset`.
     UseSpareOwner,
 }
 
@@ -98,7 +98,7 @@ pub enum ForwarderReport {
     Send {
         /// The address of the receiving node.
         to: IpAddr,
-        /// An encoded [`Message`], which the daemon does not read.
+        /// An encoded [`ReplicationMessage`], which the daemon does not read.
         message: Vec<u8>,
     },
     /// The forwarder's state. It is sent after each change, but at most twice a second if only
@@ -115,7 +115,7 @@ pub enum ForwarderReport {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwarderState {
     /// Why the kernel does not forward; `None` if it does.
-    pub missing: Option<Missing>,
+    pub missing: Option<ForwardingObstacle>,
     /// Why the forwarder keeps more privileges than it needs.
     pub unconfined: Option<String>,
     /// The address of a forwarded service whose connections another program's NAT rule has
@@ -130,21 +130,21 @@ pub struct ForwarderState {
     /// connections would end.
     pub unconfirmed: u64,
     /// The connections of each frontend to each backend.
-    pub counts: Vec<Count>,
+    pub counts: Vec<BackendConnectionCount>,
 }
 
 /// The reason why the kernel can't forward, such as a missing setting or module.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Missing {
+pub struct ForwardingObstacle {
     /// Why the kernel does not forward.
     pub reason: String,
     /// Advice on what an operator can do to make the kernel forward.
     pub hint: String,
 }
 
-impl Missing {
+impl ForwardingObstacle {
     /// The reason for not forwarding that the status shows until the forwarder's first report.
-    pub fn starting() -> Self {
+    pub fn forwarder_still_starting() -> Self {
         Self {
             reason: "the forwarder has just started".into(),
             hint: "ask again in a few seconds".into(),
@@ -154,7 +154,7 @@ impl Missing {
 
 /// The numbers of open and of new connections from one frontend (VIP and port) to one backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Count {
+pub struct BackendConnectionCount {
     /// The VIP and port to which the clients connect.
     pub frontend: SocketAddr,
     /// The backend to which the kernel sends the connections.
@@ -182,17 +182,17 @@ impl Connection {
     /// The key of the connection's reply direction, from the backend to the VIP and the SNAT port.
     /// It finds the conntrack entry that gets the backend's packets, whichever side has created
     /// that entry.
-    pub(super) fn reply_key(&self) -> Key {
+    pub(super) fn reply_key(&self) -> ConnectionKey {
         let frontend = SocketAddr::new(self.frontend.ip(), self.source_port);
-        Key {
+        ConnectionKey {
             client: self.backend,
             frontend,
         }
     }
 
     /// The client's and the frontend's address, which identify the connection.
-    pub fn key(&self) -> Key {
-        Key {
+    pub fn key(&self) -> ConnectionKey {
+        ConnectionKey {
             client: self.client,
             frontend: self.frontend,
         }
@@ -201,12 +201,12 @@ impl Connection {
 
 /// The part of a [`Connection`] that identifies it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Key {
+pub struct ConnectionKey {
     pub(super) client: SocketAddr,
     pub(super) frontend: SocketAddr,
 }
 
-impl Key {
+impl ConnectionKey {
     /// The key with client and frontend swapped. It finds a conntrack entry that a packet from the
     /// frontend to the client has created.
     pub(super) fn reversed(self) -> Self {
@@ -227,7 +227,7 @@ pub enum ConnectionChange {
     /// A connection is established.
     Open(Connection),
     /// A connection has ended.
-    Closed(Key),
+    Closed(ConnectionKey),
     /// The bulk sync is complete: the VIPs that the sender holds have no other connections than
     /// those sent.
     Complete,
@@ -235,7 +235,7 @@ pub enum ConnectionChange {
 
 /// A message between forwarders. `stream.rs` describes their order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Message {
+pub enum ReplicationMessage {
     /// The recipient of the changes asks the sender to begin a replication stream, starting with a
     /// bulk sync of all connections.
     Start {

@@ -1,8 +1,8 @@
 //! The forwarder's decisions about conntrack entries. This module has no socket and no clock.
 //!
-//! Conntrack events keep the [`Replica`] up to date. They can be lost, and they don't show
-//! everything, so from time to time a *comparison* checks a dump of all entries against the replica
-//! and the [`expected`](super::expected) entries.
+//! Conntrack events keep the [`ReplicatedConnections`] up to date. They can be lost, and they don't
+//! show everything, so from time to time a *comparison* checks a dump of all entries against the
+//! replica and the [`expected`](super::expected) entries.
 //!
 //! The *backlog* is the work that the replica spreads over several iterations of the forwarder's
 //! loop, such as the entries of a flush.
@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 use crate::launcher::scope::Scope;
 
-use super::conntrack::{ConntrackEntry, Entry, EntryState, KernelChange};
-use super::expected::Repair;
+use super::conntrack::{ConntrackEntry, EntryState, ForwardedEntry, KernelChange};
+use super::expected::ConntrackRepair;
 use super::limits;
-use super::protocol::{Connection, ConnectionChange, DesiredState, Message};
-use super::replica::{RESYNC_DELAY, Replica};
+use super::protocol::{Connection, ConnectionChange, DesiredState, ReplicationMessage};
+use super::replica::{RESYNC_DELAY, ReplicatedConnections};
 
 /// The shortest and the longest interval of the periodic comparison with a conntrack dump. It has
 /// to stay below the 60 s for which the kernel keeps a half-closed entry.
@@ -31,8 +31,8 @@ const URGENT_COMPARE_FACTOR: u32 = 5;
 
 /// Decides which conntrack entries to change, from the known connections and the daemon's desired
 /// state.
-pub(super) struct Reconciler {
-    pub(super) replica: Replica,
+pub(super) struct ConntrackReconciler {
+    pub(super) replica: ReplicatedConnections,
     /// The daemon's desired state. Change it only with [`set_desired`](Self::set_desired).
     pub(super) desired: DesiredState,
     /// The addresses of this host's interfaces, as read at the daemon's last order or the last
@@ -42,7 +42,7 @@ pub(super) struct Reconciler {
     /// When the next comparison with a conntrack dump is due if events were lost or entries were
     /// deleted. That is usually earlier than `compare_at`.
     urgent_compare_at: Instant,
-    pub(super) findings: Findings,
+    pub(super) findings: ConntrackAnomalies,
     /// A frontend whose connections another program's NAT rule had translated at the last
     /// comparison with a conntrack dump.
     overridden: Option<SocketAddr>,
@@ -57,7 +57,7 @@ pub(super) struct Reconciler {
 /// The irregularities that have been seen in conntrack since the last comparison with a dump, such
 /// as lost events or deleted entries.
 #[derive(Default)]
-pub(super) struct Findings {
+pub(super) struct ConntrackAnomalies {
     /// The kernel has dropped conntrack events because the socket's buffer was full.
     pub(super) has_lost_events: bool,
     /// Another program has deleted the entry of an open connection.
@@ -71,22 +71,22 @@ pub(super) struct Findings {
 
 /// A comparison with a conntrack dump that is half done: the events from the time of the dump still
 /// have to be read.
-pub(super) struct Comparison {
+pub(super) struct DumpComparison {
     began: Instant,
-    findings: Findings,
+    findings: ConntrackAnomalies,
     /// The connections that the forwarder has as open, but that the conntrack dump lacks.
     missing: Vec<Connection>,
 }
 
-impl Reconciler {
+impl ConntrackReconciler {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            replica: Replica::default(),
+            replica: ReplicatedConnections::default(),
             desired: DesiredState::default(),
             own_addresses: BTreeSet::new(),
             compare_at: now,
             urgent_compare_at: now,
-            findings: Findings::default(),
+            findings: ConntrackAnomalies::default(),
             overridden: None,
             has_closed_connections: false,
             port_conflicts: Vec::new(),
@@ -129,11 +129,11 @@ impl Reconciler {
     pub(super) fn handle_message(
         &mut self,
         from: IpAddr,
-        mut message: Message,
+        mut message: ReplicationMessage,
         scope: &Scope,
         now: Instant,
     ) {
-        if let Message::Changes { changes, .. } = &mut message {
+        if let ReplicationMessage::Changes { changes, .. } = &mut message {
             changes.retain(|change| match change {
                 ConnectionChange::Open(connection) => {
                     self.replica.has_connection(connection)
@@ -161,7 +161,7 @@ impl Reconciler {
     }
 
     pub(super) fn is_comparison_due(&self, now: Instant) -> bool {
-        if self.replica.has_backlog() {
+        if self.replica.has_kernel_change_backlog() {
             // Postpone the comparison while there is a backlog, but not for ever: another program
             // can flush conntrack again and again.
             return now >= self.compare_at + COMPARE_INTERVAL.0;
@@ -179,45 +179,48 @@ impl Reconciler {
         dump: &[ConntrackEntry],
         own_addresses: BTreeSet<IpAddr>,
         began: Instant,
-    ) -> Comparison {
+    ) -> DumpComparison {
         self.own_addresses = own_addresses;
         let mut findings = std::mem::take(&mut self.findings);
-        let forwarded: Vec<Entry> = dump
+        let forwarded: Vec<ForwardedEntry> = dump
             .iter()
             .filter_map(ConntrackEntry::as_forwarded_entry)
             .collect();
-        let missing = self.replica.handle_dump(&forwarded, began);
+        let missing = self.replica.handle_dump_and_list_missing(&forwarded, began);
         for entry in dump.iter().filter(|entry| entry.state != EntryState::Ended) {
             if self.desired.is_translated_by_other_program(entry) {
                 findings.overridden = Some(entry.key.frontend);
             }
             match self.desired.needed_repair(entry) {
-                Some(Repair::Remove) => self.replica.remove_entry_and_close_everywhere(entry.key),
+                Some(ConntrackRepair::Remove) => {
+                    self.replica.remove_entry_and_close_everywhere(entry.key)
+                }
                 // A client's reset outside the window has shortened this timeout, without an event.
                 // The new holder has not seen the reset, and would keep the source port for days.
-                Some(Repair::Renew)
+                Some(ConntrackRepair::Renew)
                     if entry.is_liberal
                         && entry.has_client_ended
                         && self.replica.was_forwarded_before_vip_release(entry.key) =>
                 {
                     self.replica.remove_entry_and_close_everywhere(entry.key);
                 }
-                Some(Repair::Renew) => self.replica.renew_entry_timeout(entry.key),
+                Some(ConntrackRepair::Renew) => self.replica.renew_entry_timeout(entry.key),
                 None if entry.is_liberal => {
                     self.replica.correct_timeout_after_vip_move(entry, began)
                 }
                 None => {}
             }
         }
-        for Entry { connection, .. } in &forwarded {
+        for ForwardedEntry { connection, .. } in &forwarded {
             if self.is_local_client_of_another_holder(connection) {
                 // Remove the entry in both directions. The holder's replies can have created a
                 // second entry, which got another port because the first one existed.
-                self.replica.remove_entry(connection.key());
-                self.replica.remove_entry(connection.key().reversed());
+                self.replica.remove_local_conntrack_entry(connection.key());
+                self.replica
+                    .remove_local_conntrack_entry(connection.key().reversed());
             }
         }
-        Comparison {
+        DumpComparison {
             began,
             findings,
             missing,
@@ -226,8 +229,8 @@ impl Reconciler {
 
     /// Finishes a comparison with a conntrack dump: treats the open connections that the dump
     /// lacked as expired or deleted, and schedules the next comparison.
-    pub(super) fn finish_comparison(&mut self, comparison: Comparison, now: Instant) {
-        let Comparison {
+    pub(super) fn finish_comparison(&mut self, comparison: DumpComparison, now: Instant) {
+        let DumpComparison {
             began,
             findings,
             missing,
@@ -243,7 +246,7 @@ impl Reconciler {
         };
         for connection in missing {
             self.replica
-                .handle_conntrack_event(&Entry { connection, state }, began);
+                .handle_conntrack_event(&ForwardedEntry { connection, state }, began);
         }
         self.overridden = findings.overridden;
         self.has_closed_connections |= findings.has_unfinished_closes;
@@ -358,7 +361,7 @@ mod tests {
         [address(21, 0).ip()].into()
     }
 
-    fn compare(reconciler: &mut Reconciler, open: &[Connection], now: Instant) {
+    fn compare(reconciler: &mut ConntrackReconciler, open: &[Connection], now: Instant) {
         let dump: Vec<_> = open
             .iter()
             .map(|connection| entry(*connection, EntryState::Open))
@@ -368,9 +371,9 @@ mod tests {
     }
 
     /// A forwarder whose first dump had these connections, and which has no changes left.
-    fn started(is_holder: bool, open: &[Connection]) -> (Reconciler, Instant) {
+    fn started(is_holder: bool, open: &[Connection]) -> (ConntrackReconciler, Instant) {
         let now = Instant::now();
-        let mut reconciler = Reconciler::new(now);
+        let mut reconciler = ConntrackReconciler::new(now);
         assert!(reconciler.set_desired(desired(is_holder), own_addresses(), now));
         compare(&mut reconciler, open, now);
         reconciler.take_changes(usize::MAX);

@@ -14,9 +14,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::conntrack::{ConntrackEntry, Entry, EntryState, KernelChange};
-use super::protocol::{Connection, ConnectionChange, Count, Key, Message};
-use super::stream::{Incoming, Outgoing};
+use super::conntrack::{ConntrackEntry, EntryState, ForwardedEntry, KernelChange};
+use super::protocol::{
+    BackendConnectionCount, Connection, ConnectionChange, ConnectionKey, ReplicationMessage,
+};
+use super::stream::{ReplicationReceiver, ReplicationSender};
 use chinthe_core::Transfers;
 
 /// How long after a takeover the new holder sends a bulk sync. The last changes of the failed
@@ -46,15 +48,15 @@ const EXPIRY_TOLERANCE: Duration = Duration::from_secs(5);
 /// This node's table of all forwarded connections in the cluster, and the replication streams from
 /// and to its peers.
 #[derive(Default)]
-pub struct Replica {
-    open: HashMap<Key, Known>,
+pub struct ReplicatedConnections {
+    open: HashMap<ConnectionKey, KnownConnection>,
     /// The connections that are too young to be replicated, with their start times, oldest first.
     /// Some of them may have ended already.
-    young: VecDeque<(Instant, Key)>,
-    /// The numbers of connections by frontend and backend. `Count::open` includes the replicas of
-    /// other nodes' connections.
-    counts: BTreeMap<(SocketAddr, SocketAddr), Count>,
-    peers: BTreeMap<IpAddr, Peer>,
+    young: VecDeque<(Instant, ConnectionKey)>,
+    /// The numbers of connections by frontend and backend. `BackendConnectionCount::open` includes
+    /// the replicas of other nodes' connections.
+    counts: BTreeMap<(SocketAddr, SocketAddr), BackendConnectionCount>,
+    peers: BTreeMap<IpAddr, ReplicationPeer>,
     /// The VIPs and ports of the services that the kernel forwards.
     frontends: BTreeSet<SocketAddr>,
     /// The addresses of the VIPs that this node holds.
@@ -84,8 +86,8 @@ pub struct Replica {
     missing: VecDeque<Connection>,
     /// Connections whose VIP has moved between nodes. Their entries have to be changed to accept
     /// any sequence number.
-    moved: VecDeque<Key>,
-    replies: Vec<(IpAddr, Message)>,
+    moved: VecDeque<ConnectionKey>,
+    replies: Vec<(IpAddr, ReplicationMessage)>,
 }
 
 /// The first seconds of a new forwarder on a holder. Another program may have deleted conntrack
@@ -94,12 +96,12 @@ struct Recovery {
     until: Instant,
     /// The connections that are known to have ended. They must not be restored, although the peers
     /// may still have them.
-    ended: HashSet<Key>,
+    ended: HashSet<ConnectionKey>,
 }
 
 /// An open connection in the forwarder's table, with its replication state.
 #[derive(Clone, Copy)]
-struct Known {
+struct KnownConnection {
     connection: Connection,
     /// When this node's kernel has established the connection; `None` for a replica.
     began: Option<Instant>,
@@ -113,7 +115,7 @@ struct Known {
     expires_at: Option<Instant>,
 }
 
-impl Known {
+impl KnownConnection {
     fn new(connection: Connection, began: Option<Instant>) -> Self {
         Self {
             connection,
@@ -132,28 +134,28 @@ impl Known {
     }
 }
 
-struct Peer {
+struct ReplicationPeer {
     /// The stream of this node's changes to the peer. `None` until the peer asks for one.
-    outgoing: Option<Outgoing>,
-    incoming: Incoming,
+    outgoing: Option<ReplicationSender>,
+    incoming: ReplicationReceiver,
     /// The addresses of the VIPs that the peer holds.
     held: BTreeSet<IpAddr>,
     /// While a bulk sync from the peer is arriving: when it began, and the connections that it has
     /// had so far.
-    synced: Option<(Instant, BTreeSet<Key>)>,
+    synced: Option<(Instant, BTreeSet<ConnectionKey>)>,
     /// A complete bulk sync from the peer has arrived.
     is_complete: bool,
 }
 
-impl Replica {
+impl ReplicatedConnections {
     /// Sets the peers with which connections are replicated. `random` returns the id for a new
     /// incoming stream.
     pub fn set_peers(&mut self, peers: &BTreeSet<IpAddr>, random: impl Fn() -> u64) {
         self.peers.retain(|peer, _| peers.contains(peer));
         for peer in peers {
-            self.peers.entry(*peer).or_insert_with(|| Peer {
+            self.peers.entry(*peer).or_insert_with(|| ReplicationPeer {
                 outgoing: None,
-                incoming: Incoming::new(random()),
+                incoming: ReplicationReceiver::new(random()),
                 held: BTreeSet::new(),
                 synced: None,
                 is_complete: false,
@@ -171,12 +173,12 @@ impl Replica {
         }
         // Only the holder closes the connections of a removed frontend. Other nodes keep their
         // replicas, because the holder's configuration may still have the service.
-        let is_removed = |key: &&Key| {
+        let is_removed = |key: &&ConnectionKey| {
             self.holds_vip_of(**key)
                 && self.frontends.contains(&key.frontend)
                 && !frontends.contains(&key.frontend)
         };
-        let removed: Vec<Key> = self.open.keys().filter(is_removed).copied().collect();
+        let removed: Vec<ConnectionKey> = self.open.keys().filter(is_removed).copied().collect();
         for key in removed {
             self.close_everywhere(key);
         }
@@ -210,16 +212,16 @@ impl Replica {
     }
 
     /// Handles a conntrack event.
-    pub fn handle_conntrack_event(&mut self, entry: &Entry, now: Instant) {
-        let Entry { connection, state } = *entry;
+    pub fn handle_conntrack_event(&mut self, entry: &ForwardedEntry, now: Instant) {
+        let ForwardedEntry { connection, state } = *entry;
         let key = connection.key();
         let is_held = self.holds_vip_of(key);
         match state {
             EntryState::Open => {
                 self.add_local_connection(
-                    Known {
+                    KnownConnection {
                         is_young: is_held,
-                        ..Known::new(connection, Some(now))
+                        ..KnownConnection::new(connection, Some(now))
                     },
                     true,
                 );
@@ -243,13 +245,13 @@ impl Replica {
     }
 
     /// Whether this node has held the connection's VIP a moment ago, and had the connection then.
-    pub(super) fn was_forwarded_before_vip_release(&self, key: Key) -> bool {
-        let is_own = |known: &Known| known.began.is_some() || known.is_renewed;
+    pub(super) fn was_forwarded_before_vip_release(&self, key: ConnectionKey) -> bool {
+        let is_own = |known: &KnownConnection| known.began.is_some() || known.is_renewed;
         self.released.contains_key(&key.frontend.ip()) && self.open.get(&key).is_some_and(is_own)
     }
 
     /// Ends a connection on all nodes, because it has ended in this node's kernel.
-    fn close_connection_ended_in_kernel(&mut self, key: Key) {
+    fn close_connection_ended_in_kernel(&mut self, key: ConnectionKey) {
         // The forwarder may have renewed the entry after it had closed, because it reads the events
         // late. Shorten its timeout again, or it would occupy its source port for days.
         if self.open.get(&key).is_some_and(|known| known.is_renewed) {
@@ -268,9 +270,13 @@ impl Replica {
     ///
     /// The kernel may have sent an event with the reason meanwhile. So the caller handles the
     /// waiting events, and then each of these connections as expired or deleted.
-    pub fn handle_dump(&mut self, entries: &[Entry], now: Instant) -> Vec<Connection> {
+    pub fn handle_dump_and_list_missing(
+        &mut self,
+        entries: &[ForwardedEntry],
+        now: Instant,
+    ) -> Vec<Connection> {
         let in_state = |state| entries.iter().filter(move |entry| entry.state == state);
-        let keys = |state| -> HashSet<Key> {
+        let keys = |state| -> HashSet<ConnectionKey> {
             in_state(state)
                 .map(|entry| entry.connection.key())
                 .collect()
@@ -282,11 +288,14 @@ impl Replica {
             });
         }
         let had_dump = std::mem::replace(&mut self.has_dump, true);
-        for Entry { connection, .. } in in_state(EntryState::Open) {
+        for ForwardedEntry { connection, .. } in in_state(EntryState::Open) {
             // On a node without the VIP the entry is a replica, which an earlier forwarder has
             // added. So it has no start time.
             let began = self.holds_vip_of(connection.key()).then_some(now);
-            self.add_local_connection(Known::new(*connection, began), had_dump && began.is_some());
+            self.add_local_connection(
+                KnownConnection::new(*connection, began),
+                had_dump && began.is_some(),
+            );
         }
         let dumped = keys(EntryState::Open);
         self.open
@@ -304,7 +313,7 @@ impl Replica {
     }
 
     /// Whether this node holds the VIP of this connection, and doesn't have the connection.
-    pub(super) fn is_unknown_at_held_vip(&self, key: Key) -> bool {
+    pub(super) fn is_unknown_at_held_vip(&self, key: ConnectionKey) -> bool {
         self.holds_vip_of(key) && !self.open.contains_key(&key)
     }
 
@@ -328,9 +337,12 @@ impl Replica {
     ///
     /// The newest connection keeps the port, because a backend accepts it only if the older one has
     /// ended.
-    pub(super) fn snat_port_owners(&self, connections: &[Connection]) -> HashMap<Key, Key> {
-        let ports: HashSet<Key> = connections.iter().map(Connection::reply_key).collect();
-        let mut all: Vec<&Known> = self
+    pub(super) fn snat_port_owners(
+        &self,
+        connections: &[Connection],
+    ) -> HashMap<ConnectionKey, ConnectionKey> {
+        let ports: HashSet<ConnectionKey> = connections.iter().map(Connection::reply_key).collect();
+        let mut all: Vec<&KnownConnection> = self
             .open
             .values()
             .filter(|known| ports.contains(&known.connection.reply_key()))
@@ -344,7 +356,7 @@ impl Replica {
     /// Stores a connection from this node's kernel, unless it is known already, and schedules its
     /// replication. With `is_new` it counts as a new connection in the statistics, because no node
     /// has counted it yet.
-    fn add_local_connection(&mut self, known: Known, is_new: bool) {
+    fn add_local_connection(&mut self, known: KnownConnection, is_new: bool) {
         let connection = known.connection;
         let key = connection.key();
         // Ignore connections to other addresses than the frontends: other software on this host
@@ -394,12 +406,12 @@ impl Replica {
     }
 
     /// Handles a message of another node's forwarder.
-    pub fn handle_message(&mut self, from: IpAddr, message: Message, now: Instant) {
+    pub fn handle_message(&mut self, from: IpAddr, message: ReplicationMessage, now: Instant) {
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
         match message {
-            Message::Start { stream } => {
+            ReplicationMessage::Start { stream } => {
                 if peer
                     .outgoing
                     .as_ref()
@@ -412,23 +424,27 @@ impl Replica {
                         self.released.keys().copied().collect(),
                     )];
                     changes.extend(bulk_sync_changes(&self.held, &self.open));
-                    peer.outgoing = Some(Outgoing::new(stream, changes));
+                    peer.outgoing = Some(ReplicationSender::new(stream, changes));
                     // A peer that asks for a new stream has probably restarted, and has lost its
                     // stream to this node too. Confirm at once, so that this node learns of that
                     // and asks for a new one.
                     peer.incoming.make_confirmation_due();
                 }
             }
-            Message::Next { stream, number } => {
+            ReplicationMessage::Next { stream, number } => {
                 match peer.outgoing.as_mut().filter(|own| own.stream == stream) {
                     Some(outgoing) => {
                         self.progress += u64::from(outgoing.handle_confirmation(number, now))
                     }
-                    None => self.replies.push((from, Message::Unknown { stream })),
+                    None => self
+                        .replies
+                        .push((from, ReplicationMessage::Unknown { stream })),
                 }
             }
-            Message::Unknown { stream } => peer.incoming.restart_if_unknown_to_sender(stream),
-            Message::Changes {
+            ReplicationMessage::Unknown { stream } => {
+                peer.incoming.restart_if_unknown_to_sender(stream)
+            }
+            ReplicationMessage::Changes {
                 stream,
                 number,
                 changes,
@@ -487,7 +503,7 @@ impl Replica {
                     return self.restore_from_peer_replica(connection);
                 }
                 let is_held = self.holds_vip_of(key);
-                let stays = |known: &Known| {
+                let stays = |known: &KnownConnection| {
                     known.connection == connection
                         || bulk_sync
                             .or(is_held.then_some(now))
@@ -523,12 +539,12 @@ impl Replica {
                     // now.
                     self.bulk_sync_at.get_or_insert(now);
                 }
-                let is_absent = |known: &Known| {
+                let is_absent = |known: &KnownConnection| {
                     let key = known.connection.key();
                     let ip = key.frontend.ip();
                     peer.held.contains(&ip) && !self.held.contains(&ip) && !synced.contains(&key)
                 };
-                let mut absent: Vec<Known> =
+                let mut absent: Vec<KnownConnection> =
                     self.open.values().copied().filter(is_absent).collect();
                 // Sort, because the order of a `HashMap` is random and the simulator has to be
                 // deterministic.
@@ -561,7 +577,7 @@ impl Replica {
     }
 
     /// The replication messages that are due now, each with the address of its recipient.
-    pub fn due_messages(&mut self, now: Instant) -> Vec<(IpAddr, Message)> {
+    pub fn take_due_messages(&mut self, now: Instant) -> Vec<(IpAddr, ReplicationMessage)> {
         self.recovery.take_if(|recovery| now >= recovery.until);
         self.released.retain(|_, at| now < *at + RELEASE_TIME);
         if let Some(until) = now.checked_sub(REPLICATION_AGE) {
@@ -569,7 +585,7 @@ impl Replica {
         }
         if self.bulk_sync_at.take_if(|at| now >= *at).is_some() && !self.held.is_empty() {
             let changes = bulk_sync_changes(&self.held, &self.open);
-            for outgoing in self.streams_mut() {
+            for outgoing in self.outgoing_streams_mut() {
                 outgoing.add_bulk_sync(&changes);
             }
         }
@@ -624,14 +640,14 @@ impl Replica {
     }
 
     /// Whether conntrack changes are left for later calls of `take_kernel_changes`.
-    pub(super) fn has_backlog(&self) -> bool {
+    pub(super) fn has_kernel_change_backlog(&self) -> bool {
         !self.missing.is_empty() || !self.moved.is_empty()
     }
 
     /// The state of the bulk syncs: from which peers one has arrived, and which peers have
     /// confirmed this node's connections.
     pub fn bulk_sync_state(&self, now: Instant) -> Transfers {
-        let select = |is_selected: &dyn Fn(&Peer) -> bool| {
+        let select = |is_selected: &dyn Fn(&ReplicationPeer) -> bool| {
             self.peers
                 .iter()
                 .filter(|(_, peer)| is_selected(peer))
@@ -651,14 +667,14 @@ impl Replica {
 
     /// The replication delay: the time until the slowest peer confirms a change of a connection.
     pub(super) fn replication_delay(&self, now: Instant) -> Duration {
-        self.streams()
+        self.outgoing_streams()
             .map(|stream| stream.replication_delay(now))
             .max()
             .unwrap_or_default()
     }
 
     /// Removes all connections from this node's kernel. The other nodes keep them.
-    pub(super) fn remove_all(&mut self) {
+    pub(super) fn remove_all_from_local_kernel(&mut self) {
         // Overwrite the pending changes instead of appending, because they could add entries again.
         self.kernel_changes = self
             .open
@@ -670,8 +686,8 @@ impl Replica {
 
     /// The number of changes that the slowest peer has not confirmed.
     pub(super) fn unconfirmed_change_count(&self) -> usize {
-        self.streams()
-            .map(Outgoing::unconfirmed_change_count)
+        self.outgoing_streams()
+            .map(ReplicationSender::unconfirmed_change_count)
             .max()
             .unwrap_or(0)
     }
@@ -682,26 +698,26 @@ impl Replica {
         !self.young.is_empty()
     }
 
-    pub(super) fn counts(&self) -> Vec<Count> {
+    pub(super) fn counts_by_backend(&self) -> Vec<BackendConnectionCount> {
         self.counts.values().copied().collect()
     }
 
     /// Sets the counters of new connections to zero, after the daemon has got the
-    /// [`counts`](Self::counts). Backends without open connections are dropped, because a DNS name
-    /// can keep resolving to new addresses.
-    pub(super) fn reset_begun_counts(&mut self) {
+    /// [counts](Self::counts_by_backend). Backends without open connections are dropped, because a
+    /// DNS name can keep resolving to new addresses.
+    pub(super) fn reset_new_connection_counts(&mut self) {
         self.counts.retain(|_, count| count.open > 0);
         self.counts.values_mut().for_each(|count| count.begun = 0);
     }
 
     /// Stores a connection, in place of any other with the same client and frontend.
-    fn insert(&mut self, known: Known) {
+    fn insert(&mut self, known: KnownConnection) {
         self.remove_from_table(known.connection.key());
         self.open.insert(known.connection.key(), known);
         self.counters_mut(&known.connection).open += 1;
     }
 
-    fn remove_from_table(&mut self, key: Key) -> Option<Known> {
+    fn remove_from_table(&mut self, key: ConnectionKey) -> Option<KnownConnection> {
         let known = self.open.remove(&key)?;
         self.counters_mut(&known.connection).open -= 1;
         Some(known)
@@ -709,19 +725,19 @@ impl Replica {
 
     /// Removes a connection's conntrack entry from the kernel, and ends the connection on all
     /// nodes.
-    pub(super) fn remove_entry_and_close_everywhere(&mut self, key: Key) {
-        self.remove_entry(key);
+    pub(super) fn remove_entry_and_close_everywhere(&mut self, key: ConnectionKey) {
+        self.remove_local_conntrack_entry(key);
         self.close_everywhere(key);
     }
 
     /// Removes a conntrack entry from this node's kernel, without ending the connection on other
     /// nodes.
-    pub(super) fn remove_entry(&mut self, key: Key) {
+    pub(super) fn remove_local_conntrack_entry(&mut self, key: ConnectionKey) {
         self.kernel_changes.push(KernelChange::Remove(key));
     }
 
     /// Restarts the timeout of an open connection's entry.
-    pub(super) fn renew_entry_timeout(&mut self, key: Key) {
+    pub(super) fn renew_entry_timeout(&mut self, key: ConnectionKey) {
         let is_held = self.holds_vip_of(key);
         if let Some(known) = self.open.get_mut(&key) {
             known.is_renewed |= is_held;
@@ -758,7 +774,7 @@ impl Replica {
     }
 
     /// Forgets a connection that has ended on this node, and tells the peers if it was replicated.
-    fn close_everywhere(&mut self, key: Key) {
+    fn close_everywhere(&mut self, key: ConnectionKey) {
         if self
             .remove_from_table(key)
             .is_some_and(|known| !known.is_young)
@@ -771,9 +787,9 @@ impl Replica {
     }
 
     /// Forgets a connection that has ended on another node, and removes its entry from this kernel.
-    fn remove_replica(&mut self, key: Key) {
+    fn remove_replica(&mut self, key: ConnectionKey) {
         if self.remove_from_table(key).is_some() {
-            self.remove_entry(key);
+            self.remove_local_conntrack_entry(key);
         }
     }
 
@@ -782,40 +798,42 @@ impl Replica {
         &Connection {
             frontend, backend, ..
         }: &Connection,
-    ) -> &mut Count {
-        self.counts.entry((frontend, backend)).or_insert(Count {
-            frontend,
-            backend,
-            open: 0,
-            begun: 0,
-        })
+    ) -> &mut BackendConnectionCount {
+        self.counts
+            .entry((frontend, backend))
+            .or_insert(BackendConnectionCount {
+                frontend,
+                backend,
+                open: 0,
+                begun: 0,
+            })
     }
 
-    fn streams(&self) -> impl Iterator<Item = &Outgoing> {
+    fn outgoing_streams(&self) -> impl Iterator<Item = &ReplicationSender> {
         self.peers
             .values()
             .filter_map(|peer| peer.outgoing.as_ref())
     }
 
-    fn streams_mut(&mut self) -> impl Iterator<Item = &mut Outgoing> {
+    fn outgoing_streams_mut(&mut self) -> impl Iterator<Item = &mut ReplicationSender> {
         self.peers
             .values_mut()
             .filter_map(|peer| peer.outgoing.as_mut())
     }
 
     /// Whether this node holds the VIP of a connection.
-    fn holds_vip_of(&self, key: Key) -> bool {
+    fn holds_vip_of(&self, key: ConnectionKey) -> bool {
         self.held.contains(&key.frontend.ip())
     }
 
     /// Stores a connection of another node, and adds it to the kernel.
     fn add_replica(&mut self, connection: Connection) {
-        self.insert(Known::new(connection, None));
+        self.insert(KnownConnection::new(connection, None));
         self.kernel_changes.push(KernelChange::Add(connection));
     }
 
     fn send_to_peers(&mut self, change: &ConnectionChange) {
-        for outgoing in self.streams_mut() {
+        for outgoing in self.outgoing_streams_mut() {
             outgoing.add(change.clone());
         }
     }
@@ -823,7 +841,10 @@ impl Replica {
 
 /// The changes of a bulk sync: the held VIPs, and all connections that are old enough to be
 /// replicated.
-fn bulk_sync_changes(held: &BTreeSet<IpAddr>, open: &HashMap<Key, Known>) -> Vec<ConnectionChange> {
+fn bulk_sync_changes(
+    held: &BTreeSet<IpAddr>,
+    open: &HashMap<ConnectionKey, KnownConnection>,
+) -> Vec<ConnectionChange> {
     let mut connections: Vec<Connection> = open
         .values()
         .filter(|known| !known.is_young)
@@ -863,7 +884,7 @@ mod tests {
 
     /// The replicas of several nodes, on a network that loses no messages.
     struct Cluster {
-        nodes: BTreeMap<IpAddr, Replica>,
+        nodes: BTreeMap<IpAddr, ReplicatedConnections>,
         now: Instant,
     }
 
@@ -883,7 +904,7 @@ mod tests {
         }
 
         fn start(&mut self, host: u8) {
-            let mut node = Replica::default();
+            let mut node = ReplicatedConnections::default();
             node.set_frontends([SocketAddr::new(VIP, 80)].into());
             self.nodes.insert(address(host, 0).ip(), node);
             let all: BTreeSet<IpAddr> = self.nodes.keys().copied().collect();
@@ -893,13 +914,13 @@ mod tests {
             }
         }
 
-        fn node(&mut self, host: u8) -> &mut Replica {
+        fn node(&mut self, host: u8) -> &mut ReplicatedConnections {
             self.nodes
                 .get_mut(&address(host, 0).ip())
                 .expect("the node runs")
         }
 
-        fn event(&mut self, host: u8, entry: Entry) {
+        fn event(&mut self, host: u8, entry: ForwardedEntry) {
             let now = self.now;
             self.node(host).handle_conntrack_event(&entry, now);
         }
@@ -919,7 +940,7 @@ mod tests {
                 self.now += Duration::from_millis(5);
                 let mut messages = Vec::new();
                 for (from, node) in &mut self.nodes {
-                    let due = node.due_messages(self.now).into_iter();
+                    let due = node.take_due_messages(self.now).into_iter();
                     messages.extend(due.map(|(to, message)| (*from, to, message)));
                 }
                 for (from, to, message) in messages {
@@ -946,8 +967,8 @@ mod tests {
         NEXT.fetch_add(256, Ordering::Relaxed) + u64::from(host)
     }
 
-    fn open(connection: Connection) -> Entry {
-        Entry {
+    fn open(connection: Connection) -> ForwardedEntry {
+        ForwardedEntry {
             connection,
             state: EntryState::Open,
         }
@@ -968,7 +989,7 @@ mod tests {
         }
         cluster.event(
             21,
-            Entry {
+            ForwardedEntry {
                 state: EntryState::Ended,
                 ..open(one)
             },
@@ -1008,7 +1029,7 @@ mod tests {
         for connection in all {
             cluster.event(
                 22,
-                Entry {
+                ForwardedEntry {
                     connection,
                     state: EntryState::Deleted,
                 },
@@ -1018,7 +1039,7 @@ mod tests {
         cluster.event(21, open(new));
         cluster.event(
             21,
-            Entry {
+            ForwardedEntry {
                 state: EntryState::Ended,
                 ..open(all[0])
             },
@@ -1034,7 +1055,7 @@ mod tests {
             cluster.node(22).take_kernel_changes(3),
             [add(all[2]), add(all[3]), add(all[4])]
         );
-        assert!(!cluster.node(22).has_backlog());
+        assert!(!cluster.node(22).has_kernel_change_backlog());
     }
 
     #[test]
@@ -1046,7 +1067,7 @@ mod tests {
         cluster.hold(22, &[VIP]);
         cluster.event(
             22,
-            Entry {
+            ForwardedEntry {
                 connection: one,
                 state: EntryState::Deleted,
             },
@@ -1066,7 +1087,7 @@ mod tests {
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
         cluster.event(
             22,
-            Entry {
+            ForwardedEntry {
                 state: EntryState::Expired,
                 ..open(one)
             },
@@ -1074,7 +1095,7 @@ mod tests {
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
         cluster.event(
             21,
-            Entry {
+            ForwardedEntry {
                 state: EntryState::Expired,
                 ..open(one)
             },
@@ -1116,17 +1137,17 @@ mod tests {
         cluster.start(21);
         cluster.hold(21, &[VIP]);
         let dump = [
-            Entry {
+            ForwardedEntry {
                 state: EntryState::Ended,
                 ..open(ended)
             },
             open(ends_later),
         ];
         let now = cluster.now;
-        cluster.node(21).handle_dump(&dump, now);
+        cluster.node(21).handle_dump_and_list_missing(&dump, now);
         cluster.event(
             21,
-            Entry {
+            ForwardedEntry {
                 state: EntryState::Ended,
                 ..open(ends_later)
             },
@@ -1189,7 +1210,7 @@ mod tests {
         assert_eq!(cluster.kernel_changes(23), [KernelChange::Add(one)]);
         cluster.event(
             21,
-            Entry {
+            ForwardedEntry {
                 state: EntryState::Ended,
                 ..open(one)
             },
@@ -1200,14 +1221,16 @@ mod tests {
         );
         // The forwarder of this node did not run when the connection ended.
         cluster.start(22);
-        cluster.node(22).handle_dump(&[open(one)], Instant::now());
+        cluster
+            .node(22)
+            .handle_dump_and_list_missing(&[open(one)], Instant::now());
         assert_eq!(cluster.kernel_changes(23), []);
         assert!(
             cluster
                 .kernel_changes(22)
                 .contains(&KernelChange::Remove(one.key()))
         );
-        assert_eq!(cluster.node(21).counts()[0].open, 0);
+        assert_eq!(cluster.node(21).counts_by_backend()[0].open, 0);
     }
 
     #[test]
@@ -1220,7 +1243,7 @@ mod tests {
         cluster.exchange(2);
         cluster.event(
             21,
-            Entry {
+            ForwardedEntry {
                 state: EntryState::Ended,
                 ..open(short)
             },
@@ -1235,7 +1258,7 @@ mod tests {
         assert_eq!(
             cluster
                 .node(21)
-                .counts()
+                .counts_by_backend()
                 .iter()
                 .map(|count| count.begun)
                 .sum::<u64>(),
@@ -1250,17 +1273,19 @@ mod tests {
         cluster.event(21, open(one));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
         // The event of the deletion is lost, and the client has sent another SYN.
-        let opening = Entry {
+        let opening = ForwardedEntry {
             connection: connection(1, 12),
             state: EntryState::Opening,
         };
         assert_eq!(
-            cluster.node(21).handle_dump(&[opening], Instant::now()),
+            cluster
+                .node(21)
+                .handle_dump_and_list_missing(&[opening], Instant::now()),
             [one]
         );
         cluster.event(
             21,
-            Entry {
+            ForwardedEntry {
                 state: EntryState::Deleted,
                 ..open(one)
             },
@@ -1305,8 +1330,8 @@ mod tests {
         assert!(cluster.node(21).has_connection(&live));
     }
 
-    fn ended(connection: Connection) -> Entry {
-        Entry {
+    fn ended(connection: Connection) -> ForwardedEntry {
+        ForwardedEntry {
             connection,
             state: EntryState::Ended,
         }
@@ -1320,7 +1345,7 @@ mod tests {
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(real)]);
         for state in [EntryState::Ended, EntryState::Expired] {
             let connection = connection(1, 12);
-            cluster.event(21, Entry { connection, state });
+            cluster.event(21, ForwardedEntry { connection, state });
         }
         assert_eq!(cluster.kernel_changes(22), []);
     }
@@ -1409,7 +1434,7 @@ mod tests {
     #[test]
     fn the_late_end_of_a_connection_leaves_the_next_one_of_its_port_to_the_new_holder() {
         let reused = connection(1, 11);
-        let opening = Entry {
+        let opening = ForwardedEntry {
             state: EntryState::Opening,
             ..open(reused)
         };
@@ -1465,7 +1490,7 @@ mod tests {
         cluster.settle();
         assert_eq!(
             (
-                cluster.node(22).counts()[0].open,
+                cluster.node(22).counts_by_backend()[0].open,
                 cluster.node(21).open.len()
             ),
             (5000, 5000)
@@ -1481,8 +1506,8 @@ mod tests {
         // The client reuses its port for a new connection.
         cluster.event(21, open(connection(1, 11)));
         cluster.settle();
-        let counts = |node: &Replica| -> Vec<(u64, u64)> {
-            node.counts()
+        let counts = |node: &ReplicatedConnections| -> Vec<(u64, u64)> {
+            node.counts_by_backend()
                 .iter()
                 .map(|count| (count.open, count.begun))
                 .collect()
@@ -1499,14 +1524,14 @@ mod tests {
         // The client reuses its port, for another backend.
         cluster.event(21, open(connection(1, 12)));
         let node = cluster.node(21);
-        assert_eq!(node.counts().len(), 2);
-        node.reset_begun_counts();
+        assert_eq!(node.counts_by_backend().len(), 2);
+        node.reset_new_connection_counts();
         let Connection {
             frontend, backend, ..
         } = connection(1, 12);
         assert_eq!(
-            node.counts(),
-            [Count {
+            node.counts_by_backend(),
+            [BackendConnectionCount {
                 frontend,
                 backend,
                 open: 1,
@@ -1519,10 +1544,14 @@ mod tests {
     fn a_new_forwarder_does_not_count_the_connections_of_the_one_before_it() {
         let mut cluster = Cluster::new(&[21]);
         let entries = [1, 2, 3].map(|port| open(connection(port, 11)));
-        cluster.node(21).handle_dump(&entries[..2], Instant::now());
+        cluster
+            .node(21)
+            .handle_dump_and_list_missing(&entries[..2], Instant::now());
         // The second dump has a third connection, whose event was lost.
-        cluster.node(21).handle_dump(&entries, Instant::now());
-        let count = cluster.node(21).counts()[0];
+        cluster
+            .node(21)
+            .handle_dump_and_list_missing(&entries, Instant::now());
+        let count = cluster.node(21).counts_by_backend()[0];
         assert_eq!((count.open, count.begun), (3, 1));
     }
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use crate::launcher::channel::{Channel, encode};
 use crate::netlink::forward_rules::{self, DroppingChain};
 
-use super::protocol::{ForwarderReport, ForwarderState, Missing};
-use super::reconciler::Reconciler;
+use super::protocol::{ForwarderReport, ForwarderState, ForwardingObstacle};
+use super::reconciler::ConntrackReconciler;
 
 /// The shortest time between two state reports that differ only in their counters.
 const COUNT_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,13 +40,13 @@ impl Reporter {
     pub(super) fn send_due_reports(
         &mut self,
         channel: &Channel,
-        reconciler: &mut Reconciler,
-        missing: Option<&Missing>,
+        reconciler: &mut ConntrackReconciler,
+        missing: Option<&ForwardingObstacle>,
         now: Instant,
     ) {
         let overridden = reconciler.frontend_with_foreign_nat();
         let replica = &mut reconciler.replica;
-        for (to, message) in replica.due_messages(now) {
+        for (to, message) in replica.take_due_messages(now) {
             // If the daemon's socket is full, the message is lost, and the stream retransmits it.
             let _ = encode(&message)
                 .and_then(|message| channel.queue_message(&ForwarderReport::Send { to, message }));
@@ -58,17 +58,17 @@ impl Reporter {
             transfers: replica.bulk_sync_state(now),
             delay: replica.replication_delay(now),
             unconfirmed: replica.unconfirmed_change_count() as u64,
-            counts: replica.counts(),
+            counts: replica.counts_by_backend(),
         };
         if self.is_state_report_due(&state, now)
             && channel
                 .queue_message(&ForwarderReport::State(state.clone()))
                 .is_ok()
         {
-            replica.reset_begun_counts();
+            replica.reset_new_connection_counts();
             self.last_state = Some((
                 ForwarderState {
-                    counts: replica.counts(),
+                    counts: replica.counts_by_backend(),
                     ..state
                 },
                 now,
@@ -125,7 +125,7 @@ mod tests {
         let mut synced = last.clone();
         synced.transfers.received.insert([192, 0, 2, 22].into());
         let failed = ForwarderState {
-            missing: Some(Missing::starting()),
+            missing: Some(ForwardingObstacle::forwarder_still_starting()),
             ..last.clone()
         };
         let counted = ForwarderState {

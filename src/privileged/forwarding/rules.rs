@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
 
-use crate::netlink::Version;
-use crate::netlink::keeper::{Group, Keeper};
-use crate::netlink::nf_tables::{Batch, TableName, dump_elements, element, parse_element_keys};
-use chinthe_core::guard::Part;
+use crate::netlink::IpVersion;
+use crate::netlink::keeper::{NftTableKeeper, TableGroup};
+use crate::netlink::nf_tables::{
+    NftBatch, TableName, parse_element_keys, set_element, set_elements_dump_request,
+};
+use chinthe_core::guard::OptionalKernelFeature;
 
-use super::protocol::{DesiredState, Key, Missing};
+use super::protocol::{ConnectionKey, DesiredState, ForwardingObstacle};
 use super::settings::missing_forwarding_sysctl;
 use super::table::{self, FAMILY, LONGEST_RETRANSMISSION};
 
@@ -24,12 +26,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// programs that read the ruleset.
 const TRANSACTION_INTERVAL: Duration = Duration::from_secs(10);
 
-const MAIN: Group = Group::Main(Part::Forwarding);
-const SPARE: Group = Group::Spare(Part::Forwarding);
+const MAIN: TableGroup = TableGroup::Main(OptionalKernelFeature::Forwarding);
+const SPARE: TableGroup = TableGroup::Spare(OptionalKernelFeature::Forwarding);
 
 /// Installs the forwarder's nftables rules, and checks whether the kernel forwards.
-pub(super) struct Rules {
-    pub(super) keeper: Keeper,
+pub(super) struct ForwardingRules {
+    pub(super) keeper: NftTableKeeper,
     /// A duplicate of the keeper's socket for nftables events, on which the forwarder's loop waits.
     changes: OwnedFd,
     check_at: Instant,
@@ -37,12 +39,12 @@ pub(super) struct Rules {
     /// another nftables transaction.
     transaction_at: Instant,
     /// Why the kernel does not forward; `None` if it does.
-    pub(super) missing: Option<Missing>,
+    pub(super) missing: Option<ForwardingObstacle>,
 }
 
-impl Rules {
+impl ForwardingRules {
     pub(super) fn open() -> io::Result<Self> {
-        let keeper = Keeper::open();
+        let keeper = NftTableKeeper::open();
         let changes = keeper.changes.as_ref();
         let changes = changes.ok_or_else(|| io::Error::other("the kernel has no nf_tables"))?;
         Ok(Self {
@@ -50,25 +52,28 @@ impl Rules {
             keeper,
             check_at: Instant::now(),
             transaction_at: Instant::now(),
-            missing: Some(Missing::starting()),
+            missing: Some(ForwardingObstacle::forwarder_still_starting()),
         })
     }
 
     /// Replaces the forwarder's NAT rules, in the main nftables table and in its spare copy that
     /// survives `nft flush ruleset`.
     pub(super) fn install(&mut self, desired: &DesiredState) {
-        self.keeper
-            .set_with_spare(Part::Forwarding, &table_name(desired), |name| {
+        self.keeper.set_tables_and_spare_copies(
+            OptionalKernelFeature::Forwarding,
+            &table_name(desired),
+            |name| {
                 let mut table = table::build_nat_table(name, &desired.frontends);
                 table::add_node_path_check_rules(
                     &mut table,
                     &desired.frontends,
                     &desired.interfaces,
                 );
-                table.optional = table::optional_rules(name).into();
+                table.optional = table::build_rules_some_kernels_refuse(name).into();
                 vec![table]
-            });
-        self.check_kernel_forwards(desired);
+            },
+        );
+        self.await_rules_and_record_obstacle(desired);
     }
 
     /// Installs the rules again if another program has changed them, or if the kernel has refused
@@ -93,7 +98,7 @@ impl Rules {
             self.keeper.rewrite_tables(SPARE);
         }
         if was_changed || is_due || is_spare_due {
-            self.check_kernel_forwards(desired);
+            self.await_rules_and_record_obstacle(desired);
         }
         is_due
     }
@@ -106,20 +111,20 @@ impl Rules {
     pub(super) fn reset_lost_connections(
         &mut self,
         desired: &DesiredState,
-        is_lost: impl Fn(Key) -> bool,
+        is_lost: impl Fn(ConnectionKey) -> bool,
     ) -> io::Result<()> {
         let name = table_name(desired);
         let request = |bytes| self.keeper.requests.send(bytes).wait_blocking();
         let may_commit = Instant::now() >= self.transaction_at;
-        for version in Version::ALL {
+        for version in IpVersion::ALL {
             let set = version.name_with_version_suffix("unknown");
-            let dump = request(dump_elements(FAMILY, &name, &set))?.into_result()?;
+            let dump = request(set_elements_dump_request(FAMILY, &name, &set))?.into_result()?;
             let mut remaining = Vec::new();
             for element in dump.iter().flat_map(|part| parse_element_keys(part)) {
                 if let Some(key) = table::parse_connection_key(element)
-                    && send_lost_verdict_datagram(
+                    && tell_nftables_if_connection_lost(
                         key,
-                        table::lost_verdict_packet_mark(&name, is_lost(key)),
+                        table::lost_connection_signal_mark(&name, is_lost(key)),
                     )
                     .is_err()
                 {
@@ -131,11 +136,11 @@ impl Rules {
                 let lost = remaining
                     .into_iter()
                     .filter(|key| table::parse_connection_key(key).is_some_and(&is_lost));
-                let mut batch = Batch::new(FAMILY, &name);
+                let mut batch = NftBatch::new(FAMILY, &name);
                 batch.empty_set(&set);
                 batch.add_expiring_elements(
                     &version.name_with_version_suffix("lost"),
-                    lost.map(element),
+                    lost.map(set_element),
                     LONGEST_RETRANSMISSION,
                 );
                 request(batch.encode())?;
@@ -154,16 +159,16 @@ impl Rules {
     /// socket is closed.
     pub(super) fn remove(&mut self, desired: &DesiredState) -> io::Result<()> {
         self.keeper
-            .set_desired_tables(MAIN, vec![Batch::removal(FAMILY, &table_name(desired))]);
+            .set_desired_tables(MAIN, vec![NftBatch::removal(FAMILY, &table_name(desired))]);
         self.keeper.request_barrier().wait_blocking()
     }
 
     /// Waits until the kernel has the rules, and records in `missing` why it doesn't forward.
-    fn check_kernel_forwards(&mut self, desired: &DesiredState) {
+    fn await_rules_and_record_obstacle(&mut self, desired: &DesiredState) {
         let _ = self.keeper.request_barrier().wait_blocking();
         let frontends = desired.frontends.iter().map(|frontend| &frontend.address);
         self.missing = match self.keeper.take_write_results().pop() {
-            Some((_, Some(error))) => Some(Missing {
+            Some((_, Some(error))) => Some(ForwardingObstacle {
                 reason: format!("the kernel refused the rules: {error}"),
                 hint: "it needs nf_tables with NAT (Linux 5.2, the modules nft_nat and nft_numgen)"
                     .into(),
@@ -175,7 +180,7 @@ impl Rules {
 }
 
 /// The socket becomes readable when a program has changed nftables rules.
-impl AsFd for Rules {
+impl AsFd for ForwardingRules {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.changes.as_fd()
     }
@@ -185,7 +190,7 @@ impl AsFd for Rules {
 /// reset. It sends an empty datagram with the connection's addresses and ports, and the verdict as
 /// its `mark`. That avoids a transaction, which would [disturb other
 /// programs](crate::netlink::renewal). It fails if the client's port is privileged or in use here.
-fn send_lost_verdict_datagram(key: Key, mark: u32) -> io::Result<()> {
+fn tell_nftables_if_connection_lost(key: ConnectionKey, mark: u32) -> io::Result<()> {
     let socket = Socket::new(
         Domain::for_address(key.client),
         Type::DGRAM.nonblocking(),

@@ -6,11 +6,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use chinthe_config::{Config, interface_setting, interfaces};
 
-use super::protocol::Missing;
+use super::protocol::ForwardingObstacle;
 
 /// The sysctl that keeps this host from forwarding the services with `forward = "kernel"`, if there
 /// is one. `node` is this host's node name.
-pub fn missing_sysctl_for_config(config: &Config, node: &str) -> Option<Missing> {
+pub fn missing_sysctl_for_config(config: &Config, node: &str) -> Option<ForwardingObstacle> {
     let listen = config
         .forwarded_services()
         .flat_map(|service| &service.listen);
@@ -21,7 +21,7 @@ pub fn missing_sysctl_for_config(config: &Config, node: &str) -> Option<Missing>
 pub(super) fn missing_forwarding_sysctl<'a>(
     interfaces: &BTreeSet<String>,
     frontends: impl IntoIterator<Item = &'a SocketAddr>,
-) -> Option<Missing> {
+) -> Option<ForwardingObstacle> {
     let (ipv4, ipv6): (Vec<&SocketAddr>, Vec<&SocketAddr>) =
         frontends.into_iter().partition(|address| address.is_ipv4());
     let with_ipv4 = if ipv4.is_empty() {
@@ -33,19 +33,19 @@ pub(super) fn missing_forwarding_sysctl<'a>(
     // For IPv6, `conf/all/forwarding` decides for all interfaces.
     let mut settings = ipv4.chain((!ipv6.is_empty()).then_some(("ipv6", "all")));
     let is_off = |(version, name): &(&str, &str)| {
-        network_setting(&format!("{version}/conf/{name}/forwarding")) == Some(0)
+        read_net_sysctl(&format!("{version}/conf/{name}/forwarding")) == Some(0)
     };
     let (version, name) = settings.find(is_off)?;
     let setting = interface_setting(version, name, "forwarding");
     // If `net.ipv4.ip_forward` is off, recommend that one: switching it on enables forwarding on
     // all interfaces, and the backends' replies may arrive on another one than the VIP's.
-    let is_off_everywhere = network_setting("ipv4/ip_forward") == Some(0);
+    let is_off_everywhere = read_net_sysctl("ipv4/ip_forward") == Some(0);
     let all = if version == "ipv4" && is_off_everywhere {
         "net.ipv4.ip_forward"
     } else {
         &setting
     };
-    Some(Missing {
+    Some(ForwardingObstacle {
         reason: format!("`{setting}` is 0"),
         hint: format!("`sysctl -w {all}=1`, and the same in /etc/sysctl.d"),
     })
@@ -53,11 +53,11 @@ pub(super) fn missing_forwarding_sysctl<'a>(
 
 /// A setting of conntrack, by its name below `net.netfilter`. `None` while the kernel has not
 /// loaded that part.
-pub fn conntrack_setting(name: &str) -> Option<u64> {
-    network_setting(&format!("netfilter/{name}"))
+pub fn read_conntrack_sysctl(name: &str) -> Option<u64> {
+    read_net_sysctl(&format!("netfilter/{name}"))
 }
 
-fn network_setting(path: &str) -> Option<u64> {
+fn read_net_sysctl(path: &str) -> Option<u64> {
     fs::read_to_string(format!("/proc/sys/net/{path}"))
         .ok()?
         .trim()

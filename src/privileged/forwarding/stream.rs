@@ -19,7 +19,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use super::protocol::{ConnectionChange, Message};
+use super::protocol::{ConnectionChange, ReplicationMessage};
 
 /// The maximum number of connection changes in one replication message, so that it fits into an
 /// Ethernet frame.
@@ -39,7 +39,7 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_WAITING: usize = 1_000_000;
 
 /// The sending end of a replication stream.
-pub(super) struct Outgoing {
+pub(super) struct ReplicationSender {
     pub(super) stream: u64,
     /// The sequence number that the stream's next new message gets.
     next: u64,
@@ -54,7 +54,7 @@ pub(super) struct Outgoing {
     delay: Duration,
 }
 
-impl Outgoing {
+impl ReplicationSender {
     pub(super) fn new(stream: u64, changes: Vec<ConnectionChange>) -> Self {
         let max_waiting = changes.len() + MAX_WAITING;
         Self {
@@ -134,7 +134,7 @@ impl Outgoing {
 
     /// The messages to send now: a retransmission if one is due, and new messages as far as the
     /// window allows.
-    pub(super) fn take_due_messages(&mut self, now: Instant) -> Vec<Message> {
+    pub(super) fn take_due_messages(&mut self, now: Instant) -> Vec<ReplicationMessage> {
         let mut due = Vec::new();
         // Retransmit only the oldest unconfirmed message. The later ones have probably arrived, and
         // the recipient keeps them.
@@ -158,7 +158,7 @@ impl Outgoing {
             self.next += 1;
         }
         due.into_iter()
-            .map(|(number, changes)| Message::Changes {
+            .map(|(number, changes)| ReplicationMessage::Changes {
                 stream: self.stream,
                 number,
                 changes,
@@ -168,7 +168,7 @@ impl Outgoing {
 }
 
 /// The receiving end of a replication stream.
-pub(super) struct Incoming {
+pub(super) struct ReplicationReceiver {
     stream: u64,
     /// Whether any message of this stream has arrived.
     has_begun: bool,
@@ -182,7 +182,7 @@ pub(super) struct Incoming {
     has_received: bool,
 }
 
-impl Incoming {
+impl ReplicationReceiver {
     /// Begins to receive a stream. Its id `stream` has to be random, so that it differs from the
     /// ids that this node used before a restart.
     pub(super) fn new(stream: u64) -> Self {
@@ -233,7 +233,7 @@ impl Incoming {
     }
 
     /// The message that confirms what has arrived, if it is time for one.
-    pub(super) fn take_due_confirmation(&mut self, now: Instant) -> Option<Message> {
+    pub(super) fn take_due_confirmation(&mut self, now: Instant) -> Option<ReplicationMessage> {
         let is_due = self.has_received
             || self
                 .sent_at
@@ -242,12 +242,12 @@ impl Incoming {
             self.sent_at = Some(now);
             self.has_received = false;
             if self.has_begun {
-                Message::Next {
+                ReplicationMessage::Next {
                     stream: self.stream,
                     number: self.next,
                 }
             } else {
-                Message::Start {
+                ReplicationMessage::Start {
                     stream: self.stream,
                 }
             }
@@ -262,11 +262,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::forwarding::Key;
+    use crate::forwarding::ConnectionKey;
 
     fn change(port: u16) -> ConnectionChange {
         let client = SocketAddr::from(([192, 0, 2, 1], port));
-        ConnectionChange::Closed(Key {
+        ConnectionChange::Closed(ConnectionKey {
             client,
             frontend: client,
         })
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn a_recipient_is_behind_while_changes_wait_for_room_in_the_window() {
-        let mut outgoing = Outgoing::new(1, Vec::new());
+        let mut outgoing = ReplicationSender::new(1, Vec::new());
         let now = Instant::now();
         (0..2000).for_each(|port| outgoing.add(change(port)));
         outgoing.take_due_messages(now);
@@ -288,7 +288,7 @@ mod tests {
     /// each datagram.
     fn exchange(
         changes: &[ConnectionChange],
-        (outgoing, incoming): (&mut Outgoing, &mut Incoming),
+        (outgoing, incoming): (&mut ReplicationSender, &mut ReplicationReceiver),
         mut arrives: impl FnMut() -> bool,
     ) -> Vec<ConnectionChange> {
         let mut received = Vec::new();
@@ -306,7 +306,7 @@ mod tests {
             let count = messages.len();
             messages.rotate_right(count.min(1));
             for message in messages {
-                if let Message::Changes {
+                if let ReplicationMessage::Changes {
                     stream,
                     number,
                     changes,
@@ -316,7 +316,8 @@ mod tests {
                     received.extend(incoming.receive(stream, number, changes));
                 }
             }
-            if let Some(Message::Next { number, .. }) = incoming.take_due_confirmation(now)
+            if let Some(ReplicationMessage::Next { number, .. }) =
+                incoming.take_due_confirmation(now)
                 && arrives()
             {
                 outgoing.handle_confirmation(number, now);
@@ -333,8 +334,8 @@ mod tests {
         ) {
             let changes: Vec<ConnectionChange> = (0..count).map(change).collect();
             let mut lost = lost.into_iter().chain([false]).cycle();
-            let mut outgoing = Outgoing::new(7, Vec::new());
-            let mut incoming = Incoming::new(7);
+            let mut outgoing = ReplicationSender::new(7, Vec::new());
+            let mut incoming = ReplicationReceiver::new(7);
             let received = exchange(&changes, (&mut outgoing, &mut incoming), || !lost.next().unwrap());
             prop_assert_eq!(received, changes);
         }
@@ -342,17 +343,17 @@ mod tests {
 
     #[test]
     fn messages_of_a_sender_that_has_died_do_not_get_into_the_next_stream() {
-        let mut incoming = Incoming::new(7);
+        let mut incoming = ReplicationReceiver::new(7);
         let now = Instant::now();
         assert_eq!(
             incoming.take_due_confirmation(now),
-            Some(Message::Start { stream: 7 })
+            Some(ReplicationMessage::Start { stream: 7 })
         );
         // The first message is lost, and the sender dies.
         assert_eq!(incoming.receive(7, 1, vec![change(1)]), []);
         assert_eq!(
             incoming.take_due_confirmation(now),
-            Some(Message::Next {
+            Some(ReplicationMessage::Next {
                 stream: 7,
                 number: 0
             })
@@ -360,13 +361,13 @@ mod tests {
         incoming.restart_if_unknown_to_sender(7);
         assert_eq!(
             incoming.take_due_confirmation(now),
-            Some(Message::Start { stream: 8 })
+            Some(ReplicationMessage::Start { stream: 8 })
         );
         assert_eq!(incoming.receive(7, 0, vec![change(1)]), []);
         assert_eq!(incoming.receive(8, 0, vec![change(2)]), [change(2)]);
         assert_eq!(
             incoming.take_due_confirmation(now),
-            Some(Message::Next {
+            Some(ReplicationMessage::Next {
                 stream: 8,
                 number: 1
             })

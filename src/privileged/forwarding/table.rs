@@ -48,12 +48,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    Batch, Family, INPUT, Key, OUTPUT, POSTROUTING, PREROUTING, TYPE_PORT, TableName, element,
-    map_element,
+    Family, INPUT, MapKeyType, NftBatch, OUTPUT, POSTROUTING, PREROUTING, TYPE_PORT, TableName,
+    map_element, set_element,
 };
 use crate::netlink::renewal::FIRST;
-use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Meta, Rule, interface_name};
-use crate::netlink::{Attributes, Version, encode_address_and_port, octets, read_address_and_port};
+use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Meta, NftRule, padded_interface_name};
+use crate::netlink::{
+    Attributes, IpVersion, encode_address_and_port, octets, read_address_and_port,
+};
 use chinthe_wire::path_check;
 
 use super::conntrack::{BACKEND_ENDED, CLIENT_ENDED, ENDED, IPS_ASSURED};
@@ -125,8 +127,8 @@ const MAX_HOPS: u8 = 7;
 
 /// Builds the batch that replaces the forwarder's NAT rules in the nftables table `table`. Existing
 /// connections are not affected. `nft list table inet NAME` shows the rules.
-pub(super) fn build_nat_table(table: &TableName, frontends: &[Frontend]) -> Batch {
-    let mut batch = Batch::rewrite_of_rules(
+pub(super) fn build_nat_table(table: &TableName, frontends: &[Frontend]) -> NftBatch {
+    let mut batch = NftBatch::rewrite_of_rules(
         FAMILY,
         table,
         "forward = kernel: NAT from the VIPs to the backends",
@@ -193,12 +195,12 @@ pub(super) fn build_nat_table(table: &TableName, frontends: &[Frontend]) -> Batc
         "the conntrack mark records which sides have ended a forwarded connection",
     );
     batch.add_dynamic_set(RESET_PORTS, (TYPE_PORT, 2), None);
-    add_tracking_rules(&mut batch);
-    for version in Version::ALL {
+    add_unknown_and_ending_flow_rules(&mut batch);
+    for version in IpVersion::ALL {
         // Add the service rules only for an IP version that has a frontend, because each rule costs
         // time for all packets, also those that it doesn't match.
-        if add_sets(&mut batch, version, frontends) {
-            add_service_rules(&mut batch, version);
+        if add_sets_if_version_has_frontend(&mut batch, version, frontends) {
+            add_rules_shared_by_services(&mut batch, version);
         }
         let icmp = version.match_inet_packet().protocol_is(version.icmp);
         batch.add_rule(
@@ -208,7 +210,7 @@ pub(super) fn build_nat_table(table: &TableName, frontends: &[Frontend]) -> Batc
                 .drop(),
         );
     }
-    add_lost_verdict_rules(&mut batch, table);
+    add_lost_connection_signal_rules(&mut batch, table);
     for frontend in frontends {
         add_frontend_dnat_rules(&mut batch, frontend);
     }
@@ -218,25 +220,25 @@ pub(super) fn build_nat_table(table: &TableName, frontends: &[Frontend]) -> Batc
 /// The packet mark of the datagram with which the forwarder takes a connection out of the nftables
 /// set `unknown`, which has connections without a conntrack entry. With `is_lost` the datagram also
 /// puts it into the set `lost`, so that its next packet gets a reset.
-pub(super) fn lost_verdict_packet_mark(table: &TableName, is_lost: bool) -> u32 {
-    u32::from_be_bytes(table.hash_id(FAMILY)) ^ u32::from(is_lost)
+pub(super) fn lost_connection_signal_mark(table: &TableName, is_lost: bool) -> u32 {
+    u32::from_be_bytes(table.hash_of_family_and_name(FAMILY)) ^ u32::from(is_lost)
 }
 
 /// Adds the rules that update the nftables sets `unknown` and `lost` when the forwarder sends a
-/// datagram with a [`lost_verdict_packet_mark`]. Other users can't forge one, because setting a
+/// datagram with a [`lost_connection_signal_mark`]. Other users can't forge one, because setting a
 /// mark needs privileges.
-fn add_lost_verdict_rules(batch: &mut Batch, table: &TableName) {
-    let marked = |rule: Rule, is_lost| {
+fn add_lost_connection_signal_rules(batch: &mut NftBatch, table: &TableName) {
+    let marked = |rule: NftRule, is_lost| {
         rule.meta_is(
             Meta::Mark,
-            &lost_verdict_packet_mark(table, is_lost).to_ne_bytes(),
+            &lost_connection_signal_mark(table, is_lost).to_ne_bytes(),
         )
     };
     batch.add_chain(
         "verdict",
         "chinthe has looked for an unknown connection on all nodes",
     );
-    for version in Version::ALL {
+    for version in IpVersion::ALL {
         let datagram = version.match_inet_packet().only_udp();
         for (rule, set, lifetime) in [
             (
@@ -253,11 +255,11 @@ fn add_lost_verdict_rules(batch: &mut Batch, table: &TableName) {
             batch.add_rule("verdict", &update);
         }
     }
-    batch.add_rule("verdict", &Rule::new().drop());
+    batch.add_rule("verdict", &NftRule::new().drop());
     let comment = "chinthe updates sets with packets, because transactions disturb other programs";
     batch.add_filter_chain("verdicts", OUTPUT, FIRST, comment);
     for is_lost in [false, true] {
-        batch.add_rule("verdicts", &marked(Rule::new(), is_lost).jump("verdict"));
+        batch.add_rule("verdicts", &marked(NftRule::new(), is_lost).jump("verdict"));
     }
 }
 
@@ -265,7 +267,7 @@ fn add_lost_verdict_rules(batch: &mut Batch, table: &TableName) {
 /// test its forward chains before it holds a VIP. They apply only on the VIPs' `interfaces`. A
 /// stranger can imitate a check, so no handshake can complete.
 pub(super) fn add_node_path_check_rules(
-    batch: &mut Batch,
+    batch: &mut NftBatch,
     frontends: &[Frontend],
     interfaces: &BTreeSet<String>,
 ) {
@@ -273,12 +275,12 @@ pub(super) fn add_node_path_check_rules(
         "node_check",
         "DNAT for a path check of this node's own address",
     );
-    let is_marked = |rule: Rule| {
+    let is_marked = |rule: NftRule| {
         rule.load_ct(Ct::Mark, 0)
             .has_all(&NODE_CHECK.to_ne_bytes())
             .ct_has(Ct::Status, IPS_DST_NAT)
     };
-    let is_check = |version: Version, rule| {
+    let is_check = |version: IpVersion, rule| {
         let ports = path_check::PORTS;
         let near = version.load_ttl(rule).within(
             &[path_check::HOP_LIMIT - MAX_HOPS],
@@ -290,26 +292,33 @@ pub(super) fn add_node_path_check_rules(
     let mut ports = BTreeSet::new();
     for frontend in frontends {
         let address = frontend.address;
-        let version = Version::of(address.ip());
-        let turns = round_robin_map_elements(frontend.usable_backends().take(CHECKED_BACKENDS));
+        let version = IpVersion::of(address.ip());
+        let turns = round_robin_map_elements(
+            frontend
+                .backends_of_same_ip_version()
+                .take(CHECKED_BACKENDS),
+        );
         if !turns.is_empty() && ports.insert((address.is_ipv4(), address.port())) {
-            let backends =
-                batch.add_anonymous_map(Key::Number, version.address_and_port_key_type(), &turns);
-            let to_port = tcp_packet(version)
+            let backends = batch.add_anonymous_map(
+                MapKeyType::Number,
+                version.address_and_port_key_type(),
+                &turns,
+            );
+            let to_port = match_tcp_packet(version)
                 .destination_port_is(address.port())
                 .set_ct_mark_bits(NODE_CHECK);
             let backend = to_port
                 .load_round_robin_counter(turns.len() as u32)
-                .look_up_in(backends, 0);
+                .look_up_in_anonymous_map(backends, 0);
             batch.add_rule("node_check", &backend.dnat(version));
         }
     }
-    for version in Version::ALL {
+    for version in IpVersion::ALL {
         for name in interfaces {
             let syn = version
                 .match_inet_packet()
                 .only_first_syn()
-                .meta_is(Meta::InputInterface, &interface_name(name));
+                .meta_is(Meta::InputInterface, &padded_interface_name(name));
             let to_node = version
                 .load_destination(is_check(version, syn))
                 .not_in_set(&version.name_with_version_suffix("vips"));
@@ -318,12 +327,12 @@ pub(super) fn add_node_path_check_rules(
                 &to_node.only_to_this_host().jump("node_check"),
             );
         }
-        let source = is_marked(is_check(version, tcp_packet(version)))
+        let source = is_marked(is_check(version, match_tcp_packet(version)))
             .load_ct(version.original_destination, 0);
         batch.add_rule("from_vip", &source.snat(version, false));
     }
     // Conntrack has seen the ACK before any chain, so the entry's state doesn't show the handshake.
-    let later = is_marked(Rule::new())
+    let later = is_marked(NftRule::new())
         .only_tcp()
         .load_tcp_flags()
         .has_none(&[SYN | RST]);
@@ -348,12 +357,12 @@ fn round_robin_map_elements(backends: impl Iterator<Item = SocketAddr>) -> Vec<A
 /// * Without the first batch, a client whose source port the backend still uses waits until that
 ///   port is free. Some kernels forbid these rules in a user namespace.
 /// * Without the second one, a client whose connection no node has gets no reset.
-pub(super) fn optional_rules(table: &TableName) -> [Batch; 2] {
-    let mut port_in_use = Batch::new(FAMILY, table);
+pub(super) fn build_rules_some_kernels_refuse(table: &TableName) -> [NftBatch; 2] {
+    let mut port_in_use = NftBatch::new(FAMILY, table);
     let mut resets = port_in_use.clone();
-    for version in Version::ALL {
+    for version in IpVersion::ALL {
         for length in TCP_HEADERS {
-            let ack = tcp_packet(version).bytes_are(
+            let ack = match_tcp_packet(version).bytes_are(
                 Header::Transport,
                 TCP_DATA_OFFSET,
                 &[length << 2, ACK],
@@ -375,7 +384,7 @@ pub(super) fn optional_rules(table: &TableName) -> [Batch; 2] {
             port_in_use.add_rule("port_in_use", &rule.accept());
         }
         let lost = version
-            .load_connection(tcp_packet(version))
+            .load_connection(match_tcp_packet(version))
             .in_set(&version.name_with_version_suffix("lost"));
         resets.add_rule(
             "unmatched",
@@ -386,7 +395,11 @@ pub(super) fn optional_rules(table: &TableName) -> [Batch; 2] {
 }
 
 /// Adds the nftables sets of an IP version. Returns whether that version has a frontend.
-fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool {
+fn add_sets_if_version_has_frontend(
+    batch: &mut NftBatch,
+    version: IpVersion,
+    frontends: &[Frontend],
+) -> bool {
     let listening: BTreeSet<_> = frontends.iter().map(|frontend| frontend.address).collect();
     let backends = frontends
         .iter()
@@ -397,8 +410,8 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool
         let addresses = addresses
             .iter()
             .filter(|address| version.is_version_of(address.ip()));
-        let elements = addresses.map(|address| element(&encode_address_and_port(*address)));
-        batch.add_fixed_set(
+        let elements = addresses.map(|address| set_element(&encode_address_and_port(*address)));
+        batch.add_non_expiring_set(
             &version.name_with_version_suffix(name),
             version.address_and_port_key_type(),
             elements,
@@ -409,7 +422,7 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool
         .map(SocketAddr::ip)
         .filter(|vip| version.is_version_of(*vip))
         .collect();
-    batch.add_fixed_set(
+    batch.add_non_expiring_set(
         &version.name_with_version_suffix("vips"),
         version.address,
         version.address_set_elements(vips.iter().copied()),
@@ -429,9 +442,9 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool
 
 /// Adds the DNAT rules that send a frontend's new connections to its backends in turn. Without a
 /// backend there is no DNAT, so the kernel refuses the clients.
-fn add_frontend_dnat_rules(batch: &mut Batch, frontend: &Frontend) {
+fn add_frontend_dnat_rules(batch: &mut NftBatch, frontend: &Frontend) {
     let address = frontend.address;
-    let version = Version::of(address.ip());
+    let version = IpVersion::of(address.ip());
     let to = version.match_inet_packet().only_syn().bytes_are(
         Header::Network,
         version.destination_offset,
@@ -439,7 +452,7 @@ fn add_frontend_dnat_rules(batch: &mut Batch, frontend: &Frontend) {
     );
     // A node without the VIP may be a router on the way to its holder, for example for its containers.
     let to = to.destination_port_is(address.port()).only_to_this_host();
-    let turns = round_robin_map_elements(frontend.usable_backends());
+    let turns = round_robin_map_elements(frontend.backends_of_same_ip_version());
     let path_check = version.load_ttl(to.clone()).within(
         &[path_check::HOP_LIMIT - MAX_HOPS],
         &[path_check::HOP_LIMIT],
@@ -460,12 +473,15 @@ fn add_frontend_dnat_rules(batch: &mut Batch, frontend: &Frontend) {
     ];
     for (chain, rule) in rules {
         if !turns.is_empty() {
-            let backends =
-                batch.add_anonymous_map(Key::Number, version.address_and_port_key_type(), &turns);
-            let rule = rule.limit_events(IPCT_ASSURED | IPCT_DESTROY);
+            let backends = batch.add_anonymous_map(
+                MapKeyType::Number,
+                version.address_and_port_key_type(),
+                &turns,
+            );
+            let rule = rule.limit_conntrack_events(IPCT_ASSURED | IPCT_DESTROY);
             let backend = rule
                 .load_round_robin_counter(turns.len() as u32)
-                .look_up_in(backends, 0);
+                .look_up_in_anonymous_map(backends, 0);
             batch.add_rule(chain, &backend.dnat(version));
         } else if frontend.has_unchecked {
             batch.add_rule(
@@ -478,44 +494,44 @@ fn add_frontend_dnat_rules(batch: &mut Batch, frontend: &Frontend) {
     }
 }
 
-fn tcp_packet(version: Version) -> Rule {
+fn match_tcp_packet(version: IpVersion) -> NftRule {
     version.match_inet_packet().only_tcp()
 }
 
 /// Adds the rules that detect unknown and ending connections. They are the same for both IP
 /// versions, because they compare no addresses.
-fn add_tracking_rules(batch: &mut Batch) {
-    let flags = |rule: Rule| rule.only_tcp().load_tcp_flags();
-    let with = |any: u8| flags(Rule::new()).has_any(&[any]);
-    let from = |side: &[u8], rule: Rule| rule.ct_is(Ct::Direction, side);
-    let early = |rule: Rule| {
+fn add_unknown_and_ending_flow_rules(batch: &mut NftBatch) {
+    let flags = |rule: NftRule| rule.only_tcp().load_tcp_flags();
+    let with = |any: u8| flags(NftRule::new()).has_any(&[any]);
+    let from = |side: &[u8], rule: NftRule| rule.ct_is(Ct::Direction, side);
+    let early = |rule: NftRule| {
         rule.load_ct(Ct::Status, 0)
             .has_none(&IPS_ASSURED.to_ne_bytes())
     };
-    let too_early = flags(from(&FROM_BACKEND, early(Rule::new()))).has_none(&[SYN]);
+    let too_early = flags(from(&FROM_BACKEND, early(NftRule::new()))).has_none(&[SYN]);
     // A client's data on an entry whose handshake is not complete counts as unmatched. That happens
     // when a forged SYN has replaced the connection's real entry.
-    let misplaced = flags(from(&FROM_CLIENT, early(Rule::new()))).has_none(&[SYN | RST]);
+    let misplaced = flags(from(&FROM_CLIENT, early(NftRule::new()))).has_none(&[SYN | RST]);
     let reopened = from(&FROM_BACKEND, with(SYN)).ct_has(Ct::Status, IPS_ASSURED);
     let ending = with(FIN | RST).jump("ending");
     batch.add_rule("track_from_here", &ending);
     batch.add_rules(
         "track",
         &[
-            only_new_or_invalid(Rule::new()).jump("unmatched"),
+            only_new_or_invalid(NftRule::new()).jump("unmatched"),
             misplaced.jump("unmatched"),
             too_early.jump("too_early"),
             reopened.jump("reopened"),
             ending,
         ],
     );
-    batch.add_rule("too_early", &Rule::new().jump("port_in_use"));
+    batch.add_rule("too_early", &NftRule::new().jump("port_in_use"));
     batch.add_rule(
         "unmatched",
         &with(SYN).load_tcp_flags().has_none(&[ACK]).accept(),
     );
     let early_reset = from(&FROM_CLIENT, early(with(RST)));
-    let both_ended = Rule::new()
+    let both_ended = NftRule::new()
         .ct_has(Ct::Mark, CLIENT_ENDED)
         .ct_has(Ct::Mark, BACKEND_ENDED);
     let rules = [
@@ -534,28 +550,28 @@ fn add_tracking_rules(batch: &mut Batch) {
             .drop()
             .with_comment("it would end the other connection with this source port"),
         from(&FROM_CLIENT, with(RST))
-            .limit_events(IPCT_ASSURED | IPCT_DESTROY | IPCT_PROTOINFO)
+            .limit_conntrack_events(IPCT_ASSURED | IPCT_DESTROY | IPCT_PROTOINFO)
             .with_comment(
                 "ct event: also PROTOINFO, which shows whether conntrack has accepted this reset",
             ),
         from(&FROM_BACKEND, with(RST)).set_ct_mark_bits(ENDED),
-        from(&FROM_CLIENT, Rule::new()).set_ct_mark_bits(CLIENT_ENDED),
-        from(&FROM_BACKEND, Rule::new()).set_ct_mark_bits(BACKEND_ENDED),
+        from(&FROM_CLIENT, NftRule::new()).set_ct_mark_bits(CLIENT_ENDED),
+        from(&FROM_BACKEND, NftRule::new()).set_ct_mark_bits(BACKEND_ENDED),
         both_ended
-            .limit_events(IPCT_MARK)
+            .limit_conntrack_events(IPCT_MARK)
             .with_comment("ct event: only MARK; numgen mod 1 is a constant"),
     ];
     batch.add_rules("own_ending", &rules);
 }
 
 /// Adds the rules that are the same for all services of one IP version.
-fn add_service_rules(batch: &mut Batch, version: Version) {
+fn add_rules_shared_by_services(batch: &mut NftBatch, version: IpVersion) {
     let [frontends, backends, vips] =
         ["frontends", "backends", "vips"].map(|set| version.name_with_version_suffix(set));
-    let packet = || tcp_packet(version);
+    let packet = || match_tcp_packet(version);
     // Append the set lookup after the rule's other comparisons, which are cheaper.
     let to = |set: &str, rule| version.load_destination_and_port(rule, 0).in_set(set);
-    let from_vip = |rule: Rule, is_random| {
+    let from_vip = |rule: NftRule, is_random| {
         // Apply SNAT only after the forwarder's own DNAT, not to a connection that another program
         // has sent to the backend. With these two conditions in the other order, nft(8) could not
         // read its own listing.
@@ -594,7 +610,7 @@ fn add_service_rules(batch: &mut Batch, version: Version) {
     // that port. With the old mark, events and dumps would leave the new connection out.
     let reopened = only_with_dnat_from_frontend(version, packet())
         .clear_ct_mark_bits(ENDED)
-        .limit_events(IPCT_DESTROY | IPCT_PROTOINFO)
+        .limit_conntrack_events(IPCT_DESTROY | IPCT_PROTOINFO)
         .with_comment("ct event: DESTROY and PROTOINFO, because the entry is ASSURED already");
     batch.add_rule("reopened", &reopened);
     // Drop all other packets of a backend before the handshake is complete. That includes the reset
@@ -633,7 +649,7 @@ fn add_service_rules(batch: &mut Batch, version: Version) {
 }
 
 /// Continues `rule` for a packet of a connection to a frontend that has passed DNAT.
-fn only_with_dnat_from_frontend(version: Version, rule: Rule) -> Rule {
+fn only_with_dnat_from_frontend(version: IpVersion, rule: NftRule) -> NftRule {
     let original = rule.load_ct(version.original_destination, 0);
     let original = original.load_ct(Ct::DestinationPort, version.register_after_address());
     let to_frontend = original.in_set(&version.name_with_version_suffix("frontends"));
@@ -642,15 +658,15 @@ fn only_with_dnat_from_frontend(version: Version, rule: Rule) -> Rule {
 
 /// Continues `rule` for a packet that belongs to no established conntrack entry: its state is new
 /// or invalid.
-fn only_new_or_invalid(rule: Rule) -> Rule {
+fn only_new_or_invalid(rule: NftRule) -> NftRule {
     rule.ct_has(Ct::State, NEW | INVALID)
 }
 
 /// The connection of an element of `unknown4` or `unknown6`: the client's address and port, and
 /// then those of the frontend.
-pub(super) fn parse_connection_key(element: &[u8]) -> Option<super::Key> {
+pub(super) fn parse_connection_key(element: &[u8]) -> Option<super::ConnectionKey> {
     let (client, frontend) = element.split_at(element.len() / 2);
-    Some(super::Key {
+    Some(super::ConnectionKey {
         client: read_address_and_port(client)?,
         frontend: read_address_and_port(frontend)?,
     })

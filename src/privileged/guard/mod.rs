@@ -69,7 +69,7 @@ use crate::launcher::channel::{Channel, Received};
 use crate::launcher::{Launcher, Role, run_confined_helper_process};
 use chinthe_core::guard::Report;
 
-pub use crate::netlink::SpareOwner;
+pub use crate::netlink::SpareTableOwner;
 
 pub use self::protocol::{GuardConfig, Order};
 
@@ -124,7 +124,7 @@ impl Guard {
     pub fn start(
         launcher: Arc<Launcher>,
         config: GuardConfig,
-        owner: Option<&SpareOwner>,
+        owner: Option<&SpareTableOwner>,
     ) -> Result<Self, GuardError> {
         let (channel, socket) = Channel::pair()?;
         launcher.start_helper_process(Role::Guard, socket.as_fd())?;

@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::launcher::scope::{Named, Scope};
+use crate::launcher::scope::{Scope, ScopeEntry};
 use chinthe_config::{Route, ServedPorts, SharedPort, TUNNEL};
-use chinthe_core::guard::{GuardVip, Shares, VipOrder};
+use chinthe_core::guard::{ConnectionShares, GuardVip, VipOrder};
 use chinthe_core::timing::{SLOWEST, Timing};
 use chinthe_core::{ConnectionList, Mac, VipId};
 use chinthe_wire::seal::Sealer;
@@ -60,22 +60,36 @@ impl GuardConfig {
         for vip in &self.vips {
             let tunnel = vip.is_routed.then_some(TUNNEL);
             for interface in tunnel.into_iter().chain([vip.interface.as_str()]) {
-                scope.require_all_allowed([Named::Interface(interface.into())])?;
+                scope.require_all_allowed([ScopeEntry::Interface(interface.into())])?;
                 scope.require_all_allowed(
                     vip.addresses
                         .iter()
-                        .map(|address| Named::VipOnInterface(*address, interface.into())),
+                        .map(|address| ScopeEntry::VipOnInterface(*address, interface.into())),
                 )?;
             }
             scope.require_all_allowed(
                 vip.subnets
                     .iter()
-                    .map(|(address, prefix)| Named::Subnet(*address, *prefix)),
+                    .map(|(address, prefix)| ScopeEntry::Subnet(*address, *prefix)),
             )?;
         }
-        scope.require_all_allowed(self.routes.iter().map(|(_, route)| Named::Route(*route)))?;
-        scope.require_all_allowed(self.shared_ports.iter().copied().map(Named::SharedPort))?;
-        scope.require_all_allowed(self.spread_ports.iter().copied().map(Named::SpreadPorts))
+        scope.require_all_allowed(
+            self.routes
+                .iter()
+                .map(|(_, route)| ScopeEntry::Route(*route)),
+        )?;
+        scope.require_all_allowed(
+            self.shared_ports
+                .iter()
+                .copied()
+                .map(ScopeEntry::SharedPort),
+        )?;
+        scope.require_all_allowed(
+            self.spread_ports
+                .iter()
+                .copied()
+                .map(ScopeEntry::SpreadPorts),
+        )
     }
 }
 
@@ -101,7 +115,7 @@ pub enum Order {
     /// services.
     SetForwarding(bool),
     /// Set the nodes' shares of a VIP's new connections, by which the rules spread the clients.
-    SetShares(VipId, Shares),
+    SetShares(VipId, ConnectionShares),
     /// Try to reach the machine with this address on the VIP's network, because another node
     /// reaches it.
     TryNeighbour(VipId, IpAddr),
@@ -127,7 +141,7 @@ mod tests {
     use super::*;
     use crate::launcher::channel::Channel;
     use chinthe_config as config;
-    use chinthe_core::guard::{Inherited, InheritedHold, Ring};
+    use chinthe_core::guard::{InheritedHold, InheritedVip, Ring};
     use chinthe_core::{Incarnation, MemberId, Time};
     use chinthe_wire::seal::{self, Keyring};
 
@@ -145,7 +159,7 @@ mod tests {
             is_routed: false,
             is_all_active: false,
             local_ports: [].into(),
-            inherited: Inherited {
+            inherited: InheritedVip {
                 hold: Some(InheritedHold {
                     until: Time::from_nanos(u64::MAX),
                     fence_closes_at: Time::from_nanos(u64::MAX),

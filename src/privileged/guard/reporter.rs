@@ -3,9 +3,9 @@
 use std::io;
 use std::rc::Rc;
 
-use crate::guard::kernel::Refusals;
+use crate::guard::kernel::ErrorsByAddress;
 use crate::launcher::channel::Channel;
-use chinthe_core::guard::{Part, Report};
+use chinthe_core::guard::{OptionalKernelFeature, Report};
 use chinthe_core::timing::GUARD_HEARTBEAT;
 
 /// A request that the kernel has refused.
@@ -42,7 +42,7 @@ impl Reporter {
     }
 
     /// Reports the first address that the kernel has refused, if there is one.
-    pub(crate) fn report_refused_addresses(&self, action: &str, refused: &Refusals) {
+    pub(crate) fn report_refused_addresses(&self, action: &str, refused: &ErrorsByAddress) {
         if let Some((address, error)) = refused.first_key_value() {
             self.report_trouble(format!(
                 "can't {action} {address}{}: {error}",
@@ -53,7 +53,12 @@ impl Reporter {
 
     /// Reports to the daemon that the kernel has refused the nftables rules of the feature `part`,
     /// or without an `error` that it accepts them. `purpose` names the rules in the message.
-    pub(crate) fn report_rules_result(&self, part: Part, purpose: &str, error: Option<io::Error>) {
+    pub(crate) fn report_nftables_write_result(
+        &self,
+        part: OptionalKernelFeature,
+        purpose: &str,
+        error: Option<io::Error>,
+    ) {
         let reason = error.map(|error| match error.kind() {
             // `EPERM` can't mean a missing `CAP_NET_ADMIN`, because the guard would not have
             // started without it.

@@ -47,9 +47,9 @@ impl Child {
 /// The launcher's child processes other than the current daemon: guards, forwarders, and new and
 /// old daemons.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct Helpers(Vec<(Role, Child)>);
+pub(super) struct HelperProcesses(Vec<(Role, Child)>);
 
-impl Helpers {
+impl HelperProcesses {
     pub(super) fn add(&mut self, role: Role, child: Child) {
         self.0.push((role, child));
     }

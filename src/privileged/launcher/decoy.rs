@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use crate::netlink::Version;
+use crate::netlink::IpVersion;
 use chinthe_wire::spread_check;
 
 /// The TCP port of the decoy, a dummy listener for the `tproxy` rules. No service uses this port.
@@ -15,7 +15,7 @@ pub(crate) const UNUSED_PORT: u16 = 7780;
 /// distinguish a packet without a local connection from one of another program's connection. No
 /// machine has this address. The launcher opens the decoy, so that it outlasts guard and daemon
 /// processes.
-pub(crate) fn tproxy_decoy_address(version: Version) -> SocketAddr {
+pub(crate) fn tproxy_decoy_address(version: IpVersion) -> SocketAddr {
     (
         spread_check::foreign_address(version.any_address()),
         UNUSED_PORT,

@@ -25,13 +25,13 @@ use chinthe_config::{self as config, Config, ErrorReport, LARGEST_FILE, Lint};
 const MAX_CANDIDATES: usize = 8;
 
 /// A SHA-256 digest that identifies one version of the configuration file and of the files that it
-/// names ([`Files`]).
+/// names ([`ConfigFiles`]).
 pub type FilesDigest = [u8; 32];
 
 /// A copy of the configuration file and of the secrets, token and certificates that it names, taken
 /// at one moment. The content can be invalid.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Files {
+pub struct ConfigFiles {
     config: FileCopy,
     named: Vec<FileCopy>,
     /// The interfaces that were detected for VIPs without `vip.interface` when the files were read.
@@ -53,7 +53,7 @@ enum Content {
     Unreadable { code: Option<i32>, message: String },
 }
 
-impl Files {
+impl ConfigFiles {
     /// Reads the configuration file `path`, and the files that it names.
     pub fn read(path: &Path) -> Self {
         Self::read_and_parse(path).0
@@ -183,39 +183,39 @@ fn files_referenced_by_config(config: &mut Config) -> Vec<PathBuf> {
 /// The versions of the configuration files that the launcher has read. The store is passed as JSON
 /// to the new binary when the launcher is upgraded, so a new field needs a default.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct FileStore {
+pub(super) struct ConfigFileStore {
     /// The files with which the daemon runs. After a crash the next daemon starts with them.
-    working: Option<Stored>,
+    working: Option<StoredConfigFiles>,
     /// The versions of the configuration files that were read after the one with which the daemon
     /// runs, oldest first. A daemon may be about to apply one.
-    candidates: Vec<Stored>,
+    candidates: Vec<StoredConfigFiles>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
-    files: Files,
+struct StoredConfigFiles {
+    files: ConfigFiles,
     /// The parsed configuration, computed at its first use. `None` if the file has mistakes.
     #[serde(skip)]
     config: OnceCell<Option<Config>>,
 }
 
-impl FileStore {
+impl ConfigFileStore {
     /// Reads the configuration file and the files that it names, and stores the copies as a version
     /// that a daemon may apply.
-    pub(super) fn read_new_candidate(&mut self, path: &Path) -> &Files {
-        let (files, config) = Files::read_and_parse(path);
+    pub(super) fn read_new_candidate(&mut self, path: &Path) -> &ConfigFiles {
+        let (files, config) = ConfigFiles::read_and_parse(path);
         self.candidates.retain(|stored| stored.files != files);
         if self.candidates.len() >= MAX_CANDIDATES {
             self.candidates.remove(0);
         }
-        self.candidates.push(Stored {
+        self.candidates.push(StoredConfigFiles {
             files,
             config: OnceCell::from(config),
         });
         &self.candidates[self.candidates.len() - 1].files
     }
 
-    pub(super) fn last_applied_files(&self) -> Option<&Files> {
+    pub(super) fn last_applied_files(&self) -> Option<&ConfigFiles> {
         self.working.as_ref().map(|stored| &stored.files)
     }
 
@@ -224,8 +224,9 @@ impl FileStore {
     /// has not read such files.
     pub(super) fn mark_as_applied(&mut self, digest: FilesDigest, path: &Path) -> bool {
         let find = |store: &Self| {
-            let is_selected =
-                |stored: &Stored| stored.files.digest() == digest && stored.config().is_some();
+            let is_selected = |stored: &StoredConfigFiles| {
+                stored.files.digest() == digest && stored.config().is_some()
+            };
             store.candidates.iter().position(is_selected)
         };
         // If no candidate matches, read the files again. Before its upgrade the launcher may not
@@ -248,11 +249,11 @@ impl FileStore {
             .iter()
             .rev()
             .chain(&self.working)
-            .filter_map(Stored::config)
+            .filter_map(StoredConfigFiles::config)
     }
 }
 
-impl Stored {
+impl StoredConfigFiles {
     fn config(&self) -> Option<&Config> {
         self.config
             .get_or_init(|| self.files.parse_config().ok().map(|(config, _)| config))
@@ -288,15 +289,15 @@ mod tests {
         let path = std::env::temp_dir().join(format!("chinthe-store-{}.toml", std::process::id()));
         let write = |name: &str| {
             fs::write(&path, format!("[cluster]\nname = '{name}'\nseeds = []\n")).unwrap();
-            Files::read(&path).digest()
+            ConfigFiles::read(&path).digest()
         };
-        let names = |store: &FileStore| {
+        let names = |store: &ConfigFileStore| {
             store
                 .usable_configs()
                 .map(|config| config.cluster.name.clone())
                 .collect::<Vec<_>>()
         };
-        let mut store = FileStore::default();
+        let mut store = ConfigFileStore::default();
         let first = write("first");
         store.read_new_candidate(&path);
         let unread = write("unread");
@@ -308,7 +309,7 @@ mod tests {
         store.read_new_candidate(&path);
         fs::remove_file(&path).unwrap();
         // Pass the store through JSON, as an upgrade of the launcher does.
-        let mut store: FileStore = from_memory_file(to_memory_file(&store).unwrap()).unwrap();
+        let mut store: ConfigFileStore = from_memory_file(to_memory_file(&store).unwrap()).unwrap();
         assert_eq!(names(&store), ["second", "first"]);
         assert!(store.mark_as_applied(second, &path) && !store.mark_as_applied(first, &path));
         assert_eq!(names(&store), ["second"]);

@@ -47,7 +47,7 @@ use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
 
 use self::channel::{Channel, Received, encode, send_packet};
-use self::files::{Files, FilesDigest, from_memory_file};
+use self::files::{ConfigFiles, FilesDigest, from_memory_file};
 use self::privileges::User;
 use self::scope::Scope;
 
@@ -108,7 +108,7 @@ pub enum Request {
     /// Open a raw socket for VRRP packets, for the VIP with this name. The VIP has to have the
     /// option `vrrp`.
     OpenVrrp(String),
-    /// Read the configuration and the files that it names, and reply with the [`Files`].
+    /// Read the configuration and the files that it names, and reply with the [`ConfigFiles`].
     ReadFiles,
     /// The daemon runs with the configuration files that have this digest. Keep them for a restart
     /// after a crash.
@@ -246,7 +246,7 @@ impl Launcher {
 
     /// Makes the launcher read the configuration file and the files that it names, and returns the
     /// copies.
-    pub fn read_config_files(&self) -> io::Result<Files> {
+    pub fn read_config_files(&self) -> io::Result<ConfigFiles> {
         from_memory_file(
             self.request_and_wait_for_reply(&Request::ReadFiles, None)?
                 .ok_or(io::ErrorKind::InvalidData)?
@@ -256,7 +256,7 @@ impl Launcher {
 
     /// The configuration files with which the last daemon ran before it crashed. `None` at the
     /// first start.
-    pub fn last_applied_config_files(&self) -> io::Result<Option<Files>> {
+    pub fn last_applied_config_files(&self) -> io::Result<Option<ConfigFiles>> {
         self.request_and_wait_for_reply(&Request::WorkingFiles, None)?
             .map(|file| from_memory_file(file.into()))
             .transpose()

@@ -33,17 +33,17 @@ const DAEMON_BOUNDS: CapabilitySet = CapabilitySet::NET_ADMIN
 /// The user that the daemon becomes after its start. `None` if root has not started it: then it
 /// keeps its user.
 #[derive(Debug, Clone, Default)]
-pub struct User(Option<Ids>);
+pub struct User(Option<UserAndGroupIds>);
 
 #[derive(Debug, Clone)]
-struct Ids {
+struct UserAndGroupIds {
     name: String,
     user: Uid,
     group: Gid,
     groups: Vec<Gid>,
 }
 
-impl Ids {
+impl UserAndGroupIds {
     /// The ids of a system user and of its supplementary groups. `group`, if set, replaces the
     /// user's primary group.
     fn from_system_user(user: SystemUser, group: Option<nix::unistd::Gid>) -> io::Result<Self> {
@@ -72,7 +72,7 @@ impl User {
         let names = name.map_or(USERS.to_vec(), |name| vec![name]);
         for name in names {
             if let Some(user) = SystemUser::from_name(name)? {
-                let ids = Ids::from_system_user(user, None)?;
+                let ids = UserAndGroupIds::from_system_user(user, None)?;
                 return Ok(Self(is_mapped(ids.user.as_raw()).then_some(ids)));
             }
         }
@@ -105,7 +105,7 @@ impl User {
             |id| SystemUser::from_uid(id.into()),
         )?;
         let user = user.ok_or_else(|| missing("user", name.to_owned()))?;
-        let mut ids = Ids::from_system_user(user, group.map(find_group).transpose()?)?;
+        let mut ids = UserAndGroupIds::from_system_user(user, group.map(find_group).transpose()?)?;
         for name in further {
             ids.groups.push(Gid::from_raw(find_group(name)?.as_raw()));
         }

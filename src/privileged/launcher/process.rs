@@ -21,16 +21,16 @@ use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 use tokio::time::{Instant, timeout};
 
 use super::channel::{Channel, Received, register_with_tokio};
-use super::children::{Child, Helpers};
+use super::children::{Child, HelperProcesses};
 use super::decoy::tproxy_decoy_address;
-use super::files::{FileStore, FilesDigest, from_memory_file, to_memory_file};
+use super::files::{ConfigFileStore, FilesDigest, from_memory_file, to_memory_file};
 use super::privileges::helper_user_and_group_ids;
 use super::program::{
     CHILDREN, DECOYS, FILES, Program, installed_binary_path, set_signals_blocked,
 };
 use super::scope::Scope;
 use super::{Reply, Request, Role, Signals, ignore_signals, log};
-use crate::netlink::Version;
+use crate::netlink::IpVersion;
 use chinthe_wire::vrrp;
 
 /// A daemon that dies within this time after its start is restarted only after `RESTART_PAUSE`.
@@ -64,10 +64,10 @@ pub fn main(config: PathBuf) -> ExitCode {
 
 struct LauncherProcess {
     config: PathBuf,
-    files: FileStore,
+    files: ConfigFileStore,
     signals: Signals,
     child_ended: SignalStream,
-    helpers: Helpers,
+    helpers: HelperProcesses,
     /// The user and the group of guard and forwarder.
     helper_ids: Option<(u32, u32)>,
     /// The channel on which the latest forwarder process gets its new scope (the addresses that the
@@ -137,10 +137,10 @@ impl LauncherProcess {
         set_signals_blocked(false);
         Ok(Self {
             config,
-            files: FileStore::default(),
+            files: ConfigFileStore::default(),
             signals,
             child_ended: signal(SignalKind::child())?,
-            helpers: Helpers::default(),
+            helpers: HelperProcesses::default(),
             helper_ids: helper_user_and_group_ids(),
             forwarder: None,
             decoys: open_tproxy_decoy_listeners(),
@@ -527,7 +527,7 @@ fn open_tproxy_decoy_listeners() -> Vec<OwnedFd> {
         }
         Some(socket.into())
     };
-    Version::ALL
+    IpVersion::ALL
         .map(tproxy_decoy_address)
         .into_iter()
         .filter_map(open)

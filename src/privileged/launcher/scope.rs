@@ -20,7 +20,7 @@ use chinthe_config::{Config, Endpoint, Forward, Route, ServedPorts, SharedPort};
 /// or port that a configuration names, and that they may therefore put into the kernel. Don't
 /// remove or rename variants: during an upgrade the launcher that sends them is an older version.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Named {
+pub(crate) enum ScopeEntry {
     /// The interface of a VIP, on any node.
     Interface(String),
     Vip(IpAddr),
@@ -43,7 +43,7 @@ pub(crate) enum Named {
 /// addresses, interfaces, routes and ports that the launcher's configurations name. It only grows,
 /// because open connections outlast a reload.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Scope(BTreeSet<Named>);
+pub(crate) struct Scope(BTreeSet<ScopeEntry>);
 
 impl Scope {
     pub(crate) fn from_configs<'a>(configs: impl Iterator<Item = &'a Config>) -> Self {
@@ -60,37 +60,49 @@ impl Scope {
                 .iter()
                 .chain(vip.interface.nodes.values())
             {
-                self.0.insert(Named::Interface(interface.clone()));
+                self.0.insert(ScopeEntry::Interface(interface.clone()));
                 self.0.extend(
                     vip.ips()
-                        .map(|address| Named::VipOnInterface(address, interface.clone())),
+                        .map(|address| ScopeEntry::VipOnInterface(address, interface.clone())),
                 );
             }
-            self.0.extend(vip.ips().map(Named::Vip));
+            self.0.extend(vip.ips().map(ScopeEntry::Vip));
             let subnets = vip
                 .addresses
                 .iter()
                 .filter_map(chinthe_config::VipAddress::subnet);
             self.0
-                .extend(subnets.map(|(address, prefix)| Named::Subnet(address, prefix)));
-            self.0.extend(vip.routes.iter().copied().map(Named::Route));
-        }
-        self.0
-            .extend(config.spread_ports().into_iter().map(Named::SpreadPorts));
-        for service in &config.services {
+                .extend(subnets.map(|(address, prefix)| ScopeEntry::Subnet(address, prefix)));
             self.0
-                .extend(service.shared_ports.iter().copied().map(Named::SharedPort));
+                .extend(vip.routes.iter().copied().map(ScopeEntry::Route));
+        }
+        self.0.extend(
+            config
+                .spread_ports()
+                .into_iter()
+                .map(ScopeEntry::SpreadPorts),
+        );
+        for service in &config.services {
+            self.0.extend(
+                service
+                    .shared_ports
+                    .iter()
+                    .copied()
+                    .map(ScopeEntry::SharedPort),
+            );
             if service.forward == Forward::Kernel {
                 for &listen in &service.listen {
-                    self.0.insert(Named::Forwarded(listen));
+                    self.0.insert(ScopeEntry::Forwarded(listen));
                     self.0.extend(
                         service
                             .backends
                             .iter()
                             .map(|backend| match backend.address {
-                                Endpoint::Address(address) => Named::Backend(listen, address),
-                                Endpoint::Name(_, port) => Named::DnsBackend(listen, Some(port)),
-                                Endpoint::Service(_) => Named::DnsBackend(listen, None),
+                                Endpoint::Address(address) => ScopeEntry::Backend(listen, address),
+                                Endpoint::Name(_, port) => {
+                                    ScopeEntry::DnsBackend(listen, Some(port))
+                                }
+                                Endpoint::Service(_) => ScopeEntry::DnsBackend(listen, None),
                             }),
                     );
                 }
@@ -109,7 +121,7 @@ impl Scope {
         Ok(())
     }
 
-    pub(crate) fn allows(&self, named: &Named) -> bool {
+    pub(crate) fn allows(&self, named: &ScopeEntry) -> bool {
         self.0.contains(named)
     }
 
@@ -117,7 +129,7 @@ impl Scope {
     /// that names the first missing one.
     pub(crate) fn require_all_allowed(
         &self,
-        needed: impl IntoIterator<Item = Named>,
+        needed: impl IntoIterator<Item = ScopeEntry>,
     ) -> Result<(), String> {
         let missing = needed.into_iter().find(|named| !self.allows(named));
         missing.map_or(Ok(()), |named| {

@@ -80,7 +80,7 @@ impl Attributes {
 }
 
 /// The payloads of all netlink attributes of the type `kind` in `bytes`.
-pub(crate) fn attributes(bytes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn attribute_payloads(bytes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]> {
     let mut rest = bytes;
     let all = std::iter::from_fn(move || {
         let header = *rest.first_chunk::<4>()?;
@@ -98,13 +98,13 @@ pub(crate) fn attributes(bytes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]>
 /// The first netlink attribute of the type `kind` in `bytes`, as a big-endian 32-bit number.
 pub(crate) fn find_u32_attribute(bytes: &[u8], kind: u16) -> Option<u32> {
     Some(u32::from_be_bytes(
-        *attributes(bytes, kind).next()?.first_chunk()?,
+        *attribute_payloads(bytes, kind).next()?.first_chunk()?,
     ))
 }
 
 /// Encodes one netfilter request with its netlink and `nfgenmsg` headers. The port id is left at
 /// zero.
-pub(crate) fn message(
+pub(crate) fn encode_netfilter_message(
     kind: u16,
     flags: u16,
     sequence: usize,

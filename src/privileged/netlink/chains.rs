@@ -4,10 +4,10 @@ use std::io;
 
 use rustix::net::netlink::NETFILTER;
 
-use super::nf_tables::{OUTPUT, PREROUTING, dump_chains, dump_rules};
+use super::nf_tables::{OUTPUT, PREROUTING, chains_dump_request, rules_dump_request};
 use super::rule::NF_DROP;
 use super::uapi::*;
-use super::{attributes, find_u32_attribute, open_socket, request_first_messages};
+use super::{attribute_payloads, find_u32_attribute, open_socket, request_first_messages};
 
 /// The kernel's numbers for the nftables families `inet`, `ip` and `ip6`.
 const FAMILIES: [u8; 3] = [1, 2, 10];
@@ -30,7 +30,7 @@ pub(super) struct Chain {
 pub(super) fn read_base_chains(kind: &str) -> io::Result<Vec<Chain>> {
     let reply = request_first_messages(
         &open_socket(Some(NETFILTER), 0)?,
-        &dump_chains(),
+        &chains_dump_request(),
         MAX_CHAINS,
     )?;
     Ok(reply
@@ -44,7 +44,7 @@ impl Chain {
     fn read(message: &[u8], kind: &str) -> Option<Self> {
         let (&[family, ..], chain) = message.split_first_chunk::<4>()?;
         let hook = find_u32_attribute(
-            attributes(chain, NFTA_CHAIN_HOOK).next()?,
+            attribute_payloads(chain, NFTA_CHAIN_HOOK).next()?,
             NFTA_HOOK_HOOKNUM,
         )?;
         let is_wanted = FAMILIES.contains(&family)
@@ -68,15 +68,15 @@ impl Chain {
 
     /// The first `MAX_RULES` rules of the chain `name`, which is this chain or another one in its
     /// table.
-    pub(super) fn rules_of(&self, name: &str) -> io::Result<Vec<Vec<u8>>> {
-        let dump = dump_rules(self.family, &self.table, name);
+    pub(super) fn read_rules_in_same_table(&self, name: &str) -> io::Result<Vec<Vec<u8>>> {
+        let dump = rules_dump_request(self.family, &self.table, name);
         request_first_messages(&open_socket(Some(NETFILTER), 0)?, &dump, MAX_RULES)?.into_result()
     }
 }
 
 pub(super) fn find_string_attribute(bytes: &[u8], kind: u16) -> Option<String> {
     Some(
-        String::from_utf8_lossy(attributes(bytes, kind).next()?)
+        String::from_utf8_lossy(attribute_payloads(bytes, kind).next()?)
             .trim_end_matches('\0')
             .to_owned(),
     )

@@ -11,7 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::attributes::NETFILTER_HEADER;
 use super::nf_tables::{
-    Batch, Family, TableName, dump_elements, parse_element_keys, table_and_rules_requests,
+    Family, NftBatch, TableName, parse_element_keys, set_elements_dump_request,
+    table_and_rules_requests,
 };
 use super::request;
 
@@ -19,9 +20,9 @@ use super::request;
 /// was written. It serves to detect changes by other programs. The kernel lists a rule with other
 /// attributes than it was given, so a hash of the written batch would not do.
 #[derive(Clone, Default)]
-pub(crate) struct Digests(Arc<Mutex<BTreeMap<Family, Option<u64>>>>);
+pub(crate) struct NftTableHashes(Arc<Mutex<BTreeMap<Family, Option<u64>>>>);
 
-impl Digests {
+impl NftTableHashes {
     /// Stores the hash of an nftables table whose rules were just written, as the kernel lists it.
     /// `kernel` is a netfilter socket.
     pub(crate) fn record_table_hash(&self, kernel: &OwnedFd, family: Family, table: &TableName) {
@@ -43,13 +44,14 @@ impl Digests {
     }
 
     /// Whether the kernel still has the result of `batch`, which writes or removes a whole table.
-    pub(super) fn is_table_as_written(&self, kernel: &OwnedFd, batch: &Batch) -> bool {
-        let Batch { family, table, .. } = batch;
+    pub(super) fn is_table_as_written(&self, kernel: &OwnedFd, batch: &NftBatch) -> bool {
+        let NftBatch { family, table, .. } = batch;
         if batch.is_removal() {
             return hash_table_in_kernel(kernel, *family, table).is_none();
         }
         let has_keys = |(set, written): (&str, BTreeSet<&[u8]>)| {
-            let reply = request(kernel, &dump_elements(*family, table, set)).unwrap_or_default();
+            let reply = request(kernel, &set_elements_dump_request(*family, table, set))
+                .unwrap_or_default();
             written
                 == reply
                     .content

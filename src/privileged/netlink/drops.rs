@@ -25,7 +25,7 @@ pub(crate) fn dropping_chain_names() -> io::Result<Vec<String>> {
 
 fn has_dropping_rule(chain: &Chain) -> io::Result<bool> {
     Ok(chain
-        .rules_of(&chain.name)?
+        .read_rules_in_same_table(&chain.name)?
         .iter()
         .any(|rule| is_dropping_rule(rule)))
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::chains::{Chain, MAX_RULES, find_string_attribute, read_base_chains};
 use super::nf_tables::{FORWARD, PREROUTING};
 use super::uapi::*;
-use super::{attributes, find_u32_attribute};
+use super::{attribute_payloads, find_u32_attribute};
 
 /// Limits for the search through a firewall's chains, because Kubernetes has tens of thousands of
 /// rules. Rules beyond them are assumed to possibly accept any packet.
@@ -85,8 +85,8 @@ pub(crate) fn dropping_forward_chains() -> io::Result<Vec<DroppingChain>> {
         if chain.hook != FORWARD || chain.table.starts_with("chinthe") {
             continue;
         }
-        let mut search = Search::new(&chain, Action::Accept);
-        let last_action = search.read(&chain.name, &[])?;
+        let mut search = FirewallRuleSearch::new(&chain, Action::Accept);
+        let last_action = search.collect_rules_from_chain(&chain.name, &[])?;
         if chain.drops_by_default || last_action == Action::Drop {
             let family = match i32::from(chain.family) {
                 libc::NFPROTO_IPV4 => "ip",
@@ -110,8 +110,8 @@ pub fn ports_with_foreign_dnat() -> io::Result<Vec<RangeInclusive<u16>>> {
     let mut conditions = Vec::new();
     for chain in read_base_chains("nat")? {
         if chain.hook == PREROUTING && !chain.table.starts_with("chinthe") {
-            let mut search = Search::new(&chain, Action::Dnat);
-            search.read(&chain.name, &[])?;
+            let mut search = FirewallRuleSearch::new(&chain, Action::Dnat);
+            search.collect_rules_from_chain(&chain.name, &[])?;
             conditions.extend(search.found.into_iter().flatten());
         }
     }
@@ -132,7 +132,7 @@ pub fn ports_with_foreign_dnat() -> io::Result<Vec<RangeInclusive<u16>>> {
 }
 
 /// A search for the rules with one action, in a base chain and in the chains that it jumps to.
-struct Search<'a> {
+struct FirewallRuleSearch<'a> {
     wanted: Action,
     base: &'a Chain,
     visited_chains: usize,
@@ -140,7 +140,7 @@ struct Search<'a> {
     found: Vec<Vec<Condition>>,
 }
 
-impl<'a> Search<'a> {
+impl<'a> FirewallRuleSearch<'a> {
     fn new(base: &'a Chain, wanted: Action) -> Self {
         Self {
             wanted,
@@ -153,20 +153,21 @@ impl<'a> Search<'a> {
     /// Collects the wanted rules of the chain `name` and of the chains that it jumps to. `outer`
     /// has the conditions of the jumps that lead here. Returns the action of an unconditional rule
     /// that ends the chain, if there is one.
-    fn read(&mut self, name: &str, outer: &[Condition]) -> io::Result<Action> {
+    fn collect_rules_from_chain(&mut self, name: &str, outer: &[Condition]) -> io::Result<Action> {
         let unread = [outer, &[Condition::Unknown]].concat();
         if self.visited_chains >= MAX_VISITED_CHAINS || self.found.len() >= MAX_FOUND_RULES {
             self.found.push(unread);
             return Ok(Action::Continue);
         }
         self.visited_chains += 1;
-        let rules = self.base.rules_of(name)?;
+        let rules = self.base.read_rules_in_same_table(name)?;
         for rule in &rules {
             let (conditions, action) = read_rule(rule);
             match action {
                 _ if action == self.wanted => self.found.push([outer, &conditions].concat()),
                 Action::Jump(next) => {
-                    let last_action = self.read(&next, &[outer, &conditions].concat())?;
+                    let last_action =
+                        self.collect_rules_from_chain(&next, &[outer, &conditions].concat())?;
                     if conditions.is_empty() && last_action == Action::Drop {
                         return Ok(last_action);
                     }
@@ -186,21 +187,21 @@ impl<'a> Search<'a> {
 /// `iptables` always load a field, optionally mask it, and compare it before they load the next
 /// one.
 fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
-    let lists = attributes(rule.get(4..).unwrap_or_default(), NFTA_RULE_EXPRESSIONS);
+    let lists = attribute_payloads(rule.get(4..).unwrap_or_default(), NFTA_RULE_EXPRESSIONS);
     let mut conditions = Vec::new();
     let mut action = Action::Continue;
     let mut field = None;
     let mut mask = Vec::new();
     let mut has_set_of_states = false;
-    for expression in lists.flat_map(|list| attributes(list, NFTA_LIST_ELEM)) {
-        let data = attributes(expression, NFTA_EXPR_DATA)
+    for expression in lists.flat_map(|list| attribute_payloads(list, NFTA_LIST_ELEM)) {
+        let data = attribute_payloads(expression, NFTA_EXPR_DATA)
             .next()
             .unwrap_or_default();
         let name = find_string_attribute(expression, NFTA_EXPR_NAME).unwrap_or_default();
         match name.as_str() {
             "counter" | "log" => {}
             "meta" | "payload" | "ct" => {
-                field = read_field(&name, data);
+                field = parse_loaded_field(&name, data);
                 mask.clear();
             }
             "bitwise" => mask = constant_bytes(data, NFTA_BITWISE_MASK).unwrap_or_default(),
@@ -217,7 +218,9 @@ fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
                     action = Action::Accept;
                 }
             }
-            "match" => conditions.extend(read_match(data).unwrap_or(vec![Condition::Unknown])),
+            "match" => {
+                conditions.extend(parse_iptables_match(data).unwrap_or(vec![Condition::Unknown]))
+            }
             "immediate" => action = read_verdict(data).unwrap_or(action),
             "reject" => action = Action::Drop,
             "nat" => action = Action::Dnat,
@@ -240,7 +243,7 @@ fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
     (conditions, action)
 }
 
-fn read_field(expression: &str, data: &[u8]) -> Option<Field> {
+fn parse_loaded_field(expression: &str, data: &[u8]) -> Option<Field> {
     Some(match expression {
         "meta" => match find_u32_attribute(data, NFTA_META_KEY)? as i32 {
             libc::NFT_META_IIF => Field::InputIndex,
@@ -297,8 +300,8 @@ fn read_comparison(expression: &str, data: &[u8], field: Field, mask: &[u8]) -> 
 
 /// The conditions of an iptables match extension: `comment`, `conntrack` or `tcp`. `None` for one
 /// that can't be evaluated.
-fn read_match(data: &[u8]) -> Option<Vec<Condition>> {
-    let info = attributes(data, NFTA_MATCH_INFO).next()?;
+fn parse_iptables_match(data: &[u8]) -> Option<Vec<Condition>> {
+    let info = attribute_payloads(data, NFTA_MATCH_INFO).next()?;
     let word = |offset: usize| Some(u16::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
     match find_string_attribute(data, NFTA_TARGET_NAME)?.as_str() {
         "comment" => Some(Vec::new()),
@@ -349,8 +352,8 @@ fn ct_state_condition(states: u32, has_one: bool) -> Condition {
 }
 
 fn read_verdict(data: &[u8]) -> Option<Action> {
-    let value = attributes(data, NFTA_IMMEDIATE_DATA).next()?;
-    let verdict = attributes(value, NFTA_DATA_VERDICT).next()?;
+    let value = attribute_payloads(data, NFTA_IMMEDIATE_DATA).next()?;
+    let verdict = attribute_payloads(value, NFTA_DATA_VERDICT).next()?;
     Some(
         match find_u32_attribute(verdict, NFTA_VERDICT_CODE)? as i32 {
             libc::NF_ACCEPT => Action::Accept,
@@ -366,8 +369,8 @@ fn read_verdict(data: &[u8]) -> Option<Action> {
 
 /// The bytes of the constant in the attribute `kind` of an expression.
 fn constant_bytes(data: &[u8], kind: u16) -> Option<Vec<u8>> {
-    let constant = attributes(data, kind).next()?;
-    Some(attributes(constant, NFTA_DATA_VALUE).next()?.into())
+    let constant = attribute_payloads(data, kind).next()?;
+    Some(attribute_payloads(constant, NFTA_DATA_VALUE).next()?.into())
 }
 
 /// Whether a rule drops or rejects packets.

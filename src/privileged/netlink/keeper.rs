@@ -10,30 +10,30 @@ use std::sync::Arc;
 
 use rustix::net::netlink::NETFILTER;
 
-use super::comparison::Digests;
+use super::comparison::NftTableHashes;
 use super::nf_tables::{
-    Batch, TableName, WatchedTable, encode_as_one_transaction, open_nftables_event_socket,
+    NftBatch, TableName, WatchedTable, encode_as_one_transaction, open_nftables_event_socket,
     read_changes_by_others,
 };
-use super::renewal::Renewer;
-use super::requests::{PendingReply, Requests};
-use super::{Reply, adopt_socket, request};
-use chinthe_core::guard::Part;
+use super::renewal::NftSetRenewer;
+use super::requests::{NetlinkRequestThread, PendingReply};
+use super::{Reply, adopt_netfilter_socket, request};
+use chinthe_core::guard::OptionalKernelFeature;
 
 /// A group of nftables tables that are written together: the main tables of one feature, or their
 /// [spare tables](TableName::spare_table_name), which survive `nft flush ruleset`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Group {
-    Main(Part),
-    Spare(Part),
+pub(crate) enum TableGroup {
+    Main(OptionalKernelFeature),
+    Spare(OptionalKernelFeature),
 }
 
 /// The desired content of a group of nftables tables, and the result of writing it to the kernel.
 #[derive(Default)]
-struct Desired {
+struct DesiredTables {
     /// For each table the batch that writes all of it, or removes it.
-    tables: Arc<[Batch]>,
-    digests: Digests,
+    tables: Arc<[NftBatch]>,
+    digests: NftTableHashes,
     /// The kernel's pending reply to the latest write of these nftables tables. `None` once it is
     /// read.
     reply: Option<PendingReply>,
@@ -45,26 +45,26 @@ struct Desired {
 /// Keeps nftables tables in the kernel: it stores their desired content, writes them in the order
 /// of the calls, and can write them again after other programs have changed them. Only
 /// [`await_tables_written`](Self::await_tables_written) waits for the kernel.
-pub(crate) struct Keeper {
-    pub(crate) requests: Requests,
-    pub(crate) renewer: Renewer,
+pub(crate) struct NftTableKeeper {
+    pub(crate) requests: NetlinkRequestThread,
+    pub(crate) renewer: NftSetRenewer,
     /// The socket that receives the kernel's events about changed nftables rules. `None` if the
     /// kernel has no `nf_tables`.
     pub(crate) changes: Option<OwnedFd>,
     spare_owner: Option<Arc<OwnedFd>>,
-    groups: BTreeMap<Group, Desired>,
+    groups: BTreeMap<TableGroup, DesiredTables>,
     /// The kernel has dropped nftables events since the tables were last compared with the
     /// kernel's, so a change by another program may have been missed.
     has_lost_events: bool,
 }
 
-impl Keeper {
+impl NftTableKeeper {
     /// Opens the netlink sockets for writing nftables tables and for their events. Nothing is
     /// changed in the kernel yet.
     pub(crate) fn open() -> Self {
         Self {
-            renewer: Renewer::open(),
-            requests: Requests::start("tables", Some(NETFILTER)),
+            renewer: NftSetRenewer::open(),
+            requests: NetlinkRequestThread::start("tables", Some(NETFILTER)),
             changes: open_nftables_event_socket().ok(),
             spare_owner: None,
             groups: BTreeMap::new(),
@@ -76,13 +76,13 @@ impl Keeper {
     /// `nft flush ruleset`. Without such a socket no spare tables are written.
     pub(crate) fn set_spare_table_owner(&mut self, socket: Option<OwnedFd>) {
         self.spare_owner = socket
-            .and_then(|socket| adopt_socket(socket).ok())
+            .and_then(|socket| adopt_netfilter_socket(socket).ok())
             .map(Arc::new);
     }
 
     /// Sets the desired nftables tables of a group, and writes what has changed in one transaction.
     /// A table whose rules stay the same only gets new set elements.
-    pub(crate) fn set_desired_tables(&mut self, group: Group, tables: Vec<Batch>) {
+    pub(crate) fn set_desired_tables(&mut self, group: TableGroup, tables: Vec<NftBatch>) {
         let desired = self.groups.entry(group).or_default();
         let before = std::mem::replace(&mut desired.tables, tables.into());
         // After a refusal the kernel's state is unknown, so write the tables completely.
@@ -95,22 +95,22 @@ impl Keeper {
 
     /// Sets the nftables tables of the feature `part` to what `build` returns for `name`. If
     /// possible, also sets their spare copies, which survive `nft flush ruleset`.
-    pub(crate) fn set_with_spare(
+    pub(crate) fn set_tables_and_spare_copies(
         &mut self,
-        part: Part,
+        part: OptionalKernelFeature,
         name: &TableName,
-        build: impl Fn(&TableName) -> Vec<Batch>,
+        build: impl Fn(&TableName) -> Vec<NftBatch>,
     ) {
-        self.set_desired_tables(Group::Main(part), build(name));
+        self.set_desired_tables(TableGroup::Main(part), build(name));
         if self.spare_owner.is_some() {
-            self.set_desired_tables(Group::Spare(part), build(&name.spare_table_name()));
+            self.set_desired_tables(TableGroup::Spare(part), build(&name.spare_table_name()));
         }
     }
 
     /// Renews the nftables tables of the feature `part` whose rules stop applying without a
     /// renewal. If possible, that happens by a packet instead of a transaction.
-    pub(crate) fn renew_table_lifetimes(&mut self, part: Part) {
-        for group in [Group::Main(part), Group::Spare(part)] {
+    pub(crate) fn renew_table_lifetimes(&mut self, part: OptionalKernelFeature) {
+        for group in [TableGroup::Main(part), TableGroup::Spare(part)] {
             let owner = self.owner_socket_of(group);
             if let Some(desired) = self.groups.get_mut(&group)
                 && desired.refusal.is_none()
@@ -125,7 +125,7 @@ impl Keeper {
                     }
                     let elements: Vec<_> = tables
                         .iter()
-                        .filter_map(Batch::set_element_changes)
+                        .filter_map(NftBatch::set_element_changes)
                         .collect();
                     apply_or_replace_tables(
                         owner.as_deref().unwrap_or(own),
@@ -140,16 +140,16 @@ impl Keeper {
 
     /// The netlink socket that owns a group of nftables tables, and so has to write them; `None` if
     /// any socket can.
-    fn owner_socket_of(&self, group: Group) -> Option<Arc<OwnedFd>> {
+    fn owner_socket_of(&self, group: TableGroup) -> Option<Arc<OwnedFd>> {
         match group {
-            Group::Main(_) => None,
-            Group::Spare(_) => self.spare_owner.clone(),
+            TableGroup::Main(_) => None,
+            TableGroup::Spare(_) => self.spare_owner.clone(),
         }
     }
 
     /// Reads the queued nftables events. Returns the groups of tables that another program has
     /// changed.
-    pub(crate) fn take_groups_changed_by_others(&mut self) -> Vec<Group> {
+    pub(crate) fn take_groups_changed_by_others(&mut self) -> Vec<TableGroup> {
         let Some(events) = &self.changes else {
             return Vec::new();
         };
@@ -157,7 +157,7 @@ impl Keeper {
         let main = self
             .groups
             .iter()
-            .filter(|(group, _)| matches!(group, Group::Main(_)));
+            .filter(|(group, _)| matches!(group, TableGroup::Main(_)));
         let tables = main.flat_map(|(group, desired)| {
             desired.tables.iter().map(|batch| WatchedTable {
                 key: *group,
@@ -180,7 +180,7 @@ impl Keeper {
             return;
         }
         for (group, desired) in &mut self.groups {
-            if matches!(group, Group::Spare(_)) || desired.refusal.is_some() {
+            if matches!(group, TableGroup::Spare(_)) || desired.refusal.is_some() {
                 continue;
             }
             let tables = Arc::clone(&desired.tables);
@@ -199,20 +199,20 @@ impl Keeper {
     }
 
     /// Writes all desired nftables tables of a group to the kernel again, whatever the kernel has.
-    pub(crate) fn rewrite_tables(&mut self, group: Group) {
+    pub(crate) fn rewrite_tables(&mut self, group: TableGroup) {
         self.send_table_changes(group, &[]);
     }
 
     /// The error with which the kernel has refused a group of nftables tables, by the latest reply
     /// that was read. `None` if there was no error.
-    pub(crate) fn last_refusal(&self, group: Group) -> Option<io::ErrorKind> {
+    pub(crate) fn last_refusal(&self, group: TableGroup) -> Option<io::ErrorKind> {
         self.groups.get(&group)?.refusal
     }
 
     /// Reads the kernel's replies to the writes of nftables tables. Returns each feature whose
     /// tables it has refused with the error, and each one that it accepts again with `None`. Spare
     /// tables are left out: old kernels refuse them, and everything works without them.
-    pub(crate) fn take_write_results(&mut self) -> Vec<(Part, Option<io::Error>)> {
+    pub(crate) fn take_write_results(&mut self) -> Vec<(OptionalKernelFeature, Option<io::Error>)> {
         let mut results = Vec::new();
         for (group, desired) in &mut self.groups {
             let Some(result) = desired.reply.as_mut().and_then(PendingReply::take_if_ready) else {
@@ -221,7 +221,7 @@ impl Keeper {
             let is_news = result.is_err() || desired.refusal.is_some();
             desired.reply = None;
             desired.refusal = result.as_ref().err().map(io::Error::kind);
-            if let Group::Main(part) = *group
+            if let TableGroup::Main(part) = *group
                 && is_news
             {
                 results.push((part, result.err()));
@@ -232,8 +232,11 @@ impl Keeper {
 
     /// Waits for the kernel's reply to the latest write of the main nftables tables of the feature
     /// `part`. Fails if the kernel has refused them.
-    pub(crate) async fn await_tables_written(&mut self, part: Part) -> io::Result<()> {
-        let desired = self.groups.entry(Group::Main(part)).or_default();
+    pub(crate) async fn await_tables_written(
+        &mut self,
+        part: OptionalKernelFeature,
+    ) -> io::Result<()> {
+        let desired = self.groups.entry(TableGroup::Main(part)).or_default();
         let Some(reply) = desired.reply.take() else {
             return Ok(());
         };
@@ -249,7 +252,7 @@ impl Keeper {
 
     /// Sends the changes that turn a group's `installed` nftables tables into the desired ones.
     /// `installed` is empty if the kernel's state is unknown.
-    fn send_table_changes(&mut self, group: Group, installed: &[Batch]) {
+    fn send_table_changes(&mut self, group: TableGroup, installed: &[NftBatch]) {
         let owner = self.owner_socket_of(group);
         let desired = self.groups.entry(group).or_default();
         let mut changes = Vec::new();
@@ -290,9 +293,9 @@ impl Keeper {
 /// missing or that another version has left, replaces the whole `tables`.
 fn apply_or_replace_tables(
     socket: &OwnedFd,
-    changes: &[Batch],
-    tables: &[Batch],
-    digests: &Digests,
+    changes: &[NftBatch],
+    tables: &[NftBatch],
+    digests: &NftTableHashes,
 ) -> io::Result<Reply> {
     let send = |bytes: Vec<u8>| request(socket, &bytes)?.into_result();
     let mut written = changes;

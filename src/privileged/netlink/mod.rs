@@ -35,8 +35,10 @@ use rustix::net::{
     recv, sendto, socket_with,
 };
 
-pub(crate) use self::attributes::{Attributes, attributes, find_u32_attribute, message};
-pub(crate) use self::version::Version;
+pub(crate) use self::attributes::{
+    Attributes, attribute_payloads, encode_netfilter_message, find_u32_attribute,
+};
+pub(crate) use self::version::IpVersion;
 pub(crate) use chinthe_wire::octets;
 pub(crate) use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST,
@@ -144,9 +146,9 @@ pub(crate) fn request_first_messages(
 ///
 /// The socket gives the daemon no rights: the kernel checks the capabilities of the process that
 /// sends a request.
-pub struct SpareOwner(pub OwnedFd);
+pub struct SpareTableOwner(pub OwnedFd);
 
-impl SpareOwner {
+impl SpareTableOwner {
     /// Opens the netfilter socket that will own the spare nftables tables, which survive
     /// `nft flush ruleset`. `None` if the kernel has no firewall.
     pub fn open() -> Option<Self> {
@@ -155,7 +157,7 @@ impl SpareOwner {
 }
 
 /// Prepares a socket of another process for [`request`]. Fails if it is no netfilter socket.
-pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
+pub(crate) fn adopt_netfilter_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
     if socket_domain(&socket)? != AddressFamily::NETLINK
         || socket_protocol(&socket)? != Some(NETFILTER)
     {

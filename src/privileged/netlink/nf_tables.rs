@@ -20,11 +20,13 @@ use std::time::Duration;
 use rustix::net::netlink::NETFILTER;
 use strum::VariantArray;
 
-use super::attributes::{Attributes, NETFILTER_HEADER, attributes, message};
-use super::rule::{ANONYMOUS_MAP, AnonymousMap, Rule, data_value_attribute, jump_to};
+use super::attributes::{
+    Attributes, NETFILTER_HEADER, attribute_payloads, encode_netfilter_message,
+};
+use super::rule::{ANONYMOUS_MAP, AnonymousMap, NftRule, data_value_attribute, jump_to};
 use super::uapi::*;
 use super::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, Version, messages, octets, open_socket,
+    IpVersion, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, messages, octets, open_socket,
     read_events,
 };
 
@@ -152,7 +154,7 @@ impl TableName {
 
     /// The four bytes that identify this nftables table in the packets which the process sends to
     /// update the table's sets: the FNV-1a hash of family and name.
-    pub(crate) fn hash_id(&self, family: Family) -> [u8; 4] {
+    pub(crate) fn hash_of_family_and_name(&self, family: Family) -> [u8; 4] {
         let bytes = std::iter::once(family as u8).chain(self.text.bytes());
         let step = |hash: u32, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
         bytes.fold(0x811c_9dc5, step).to_be_bytes()
@@ -167,7 +169,7 @@ impl TableName {
 
 /// The type of the keys of an anonymous nftables map, which is a part of one rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Key {
+pub(crate) enum MapKeyType {
     /// The map's key is a 32-bit number in the host's byte order.
     Number,
     /// The map's key is this many raw bytes of a packet.
@@ -206,21 +208,21 @@ impl Operation {
 
 /// An nftables transaction: changes of one table that the kernel makes together or not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Batch {
+pub(crate) struct NftBatch {
     pub(super) family: Family,
     pub(super) table: TableName,
     changes: Vec<(Operation, Attributes)>,
     /// How many sets the batch has added so far. It gives each new set its id.
     sets: u32,
     /// Rules that the [keeper](super::keeper) adds afterwards, and that old kernels may refuse.
-    pub(crate) optional: Vec<Batch>,
+    pub(crate) optional: Vec<NftBatch>,
     /// How long the table's rules apply without a renewal; `None` if they never expire.
     pub(super) lifetime: Option<Duration>,
     /// A rule that is put first into each base chain that is added to this batch from now on.
-    pub(super) first_rule: Option<Rule>,
+    pub(super) first_rule: Option<NftRule>,
 }
 
-impl Batch {
+impl NftBatch {
     pub(crate) fn new(family: Family, table: &TableName) -> Self {
         Self {
             family,
@@ -321,10 +323,10 @@ impl Batch {
             .iter()
             .filter(|change| changes_elements(change))
         {
-            let names = attributes(change.as_bytes(), NFTA_SET_ELEM_LIST_SET);
+            let names = attribute_payloads(change.as_bytes(), NFTA_SET_ELEM_LIST_SET);
             for name in names.flat_map(str::from_utf8) {
                 let keys = sets.entry(name.trim_end_matches('\0')).or_default();
-                keys.extend(elements(change.as_bytes()).filter_map(element_key));
+                keys.extend(parse_set_elements(change.as_bytes()).filter_map(element_key));
             }
         }
         sets
@@ -380,7 +382,8 @@ impl Batch {
     /// Adds a set, or a map if its elements have a value. Key and value are given by type and
     /// length. An existing one is emptied.
     pub(crate) fn add_set(&mut self, name: &str, key: (u32, u32), value: Option<(u32, u32)>) {
-        let set = set_attributes(name, 0, key, value).number(NFTA_SET_ID, self.next_set_number());
+        let set = set_definition_attributes(name, 0, key, value)
+            .number(NFTA_SET_ID, self.next_set_number());
         self.add(Operation::AddSet, &set);
         self.empty_set(name);
     }
@@ -394,7 +397,7 @@ impl Batch {
     /// Without a `size`, rules can add 65,535 elements.
     pub(crate) fn add_dynamic_set(&mut self, name: &str, key: (u32, u32), size: Option<u32>) {
         let size = Attributes::new().number(NFTA_SET_DESC_SIZE, size.unwrap_or(0));
-        let set = set_attributes(name, NFT_SET_TIMEOUT | NFT_SET_EVAL, key, None)
+        let set = set_definition_attributes(name, NFT_SET_TIMEOUT | NFT_SET_EVAL, key, None)
             .nested(NFTA_SET_DESC, &size);
         self.add(
             Operation::AddSet,
@@ -403,7 +406,7 @@ impl Batch {
     }
 
     /// Adds a set whose elements don't expire. If the set exists, its elements are replaced.
-    pub(crate) fn add_fixed_set(
+    pub(crate) fn add_non_expiring_set(
         &mut self,
         name: &str,
         key: (u32, u32),
@@ -436,14 +439,14 @@ impl Batch {
     /// type and the length of the map's values.
     pub(crate) fn add_anonymous_map(
         &mut self,
-        key: Key,
+        key: MapKeyType,
         value: (u32, u32),
         elements: &[Attributes],
     ) -> AnonymousMap {
         let (kind, length, byte_order) = match key {
-            Key::Number => (TYPE_INTEGER, 4, HOST_ORDER),
-            Key::Bytes(length) => (TYPE_INTEGER, length, NETWORK_ORDER),
-            Key::Address(kind, length) => (kind, length, NETWORK_ORDER),
+            MapKeyType::Number => (TYPE_INTEGER, 4, HOST_ORDER),
+            MapKeyType::Bytes(length) => (TYPE_INTEGER, length, NETWORK_ORDER),
+            MapKeyType::Address(kind, length) => (kind, length, NETWORK_ORDER),
         };
         // User data for nft(8), each item with its type and length: the byte order of the key, and
         // that of the value if it is a number.
@@ -453,7 +456,7 @@ impl Batch {
         }
         let number = self.next_set_number();
         let size = Attributes::new().number(NFTA_SET_DESC_SIZE, elements.len() as u32);
-        let map = set_attributes(
+        let map = set_definition_attributes(
             ANONYMOUS_MAP,
             NFT_SET_ANONYMOUS_CONSTANT,
             (kind, length),
@@ -478,14 +481,18 @@ impl Batch {
     /// before the interface exists.
     pub(crate) fn add_interface_map(
         &mut self,
-        version: Version,
+        version: IpVersion,
         interfaces: impl Iterator<Item = (IpAddr, u32)>,
     ) -> AnonymousMap {
         let elements: Vec<_> = interfaces
             .map(|(address, index)| map_element(&octets(address), &index.to_ne_bytes()))
             .collect();
         let (kind, length) = version.address;
-        self.add_anonymous_map(Key::Address(kind, length), (TYPE_INTEGER, 4), &elements)
+        self.add_anonymous_map(
+            MapKeyType::Address(kind, length),
+            (TYPE_INTEGER, 4),
+            &elements,
+        )
     }
 
     /// Adds elements to a set. Existing ones stay as they are.
@@ -523,7 +530,7 @@ impl Batch {
     }
 
     /// Adds a rule at the end of a chain.
-    pub(crate) fn add_rule(&mut self, chain: &str, rule: &Rule) {
+    pub(crate) fn add_rule(&mut self, chain: &str, rule: &NftRule) {
         let mut added = Attributes::new()
             .name(NFTA_RULE_CHAIN, chain)
             .nested(NFTA_RULE_EXPRESSIONS, &rule.expressions);
@@ -534,7 +541,7 @@ impl Batch {
     }
 
     /// Adds rules at the end of a chain.
-    pub(crate) fn add_rules(&mut self, chain: &str, rules: &[Rule]) {
+    pub(crate) fn add_rules(&mut self, chain: &str, rules: &[NftRule]) {
         for rule in rules {
             self.add_rule(chain, rule);
         }
@@ -549,7 +556,7 @@ impl Batch {
 /// Whether a change is about the elements of a named set. Those of an anonymous map are a part of
 /// its rule.
 fn changes_elements((operation, change): &(Operation, Attributes)) -> bool {
-    let mut anonymous = attributes(change.as_bytes(), NFTA_SET_ELEM_LIST_SET_ID);
+    let mut anonymous = attribute_payloads(change.as_bytes(), NFTA_SET_ELEM_LIST_SET_ID);
     matches!(
         operation,
         Operation::AddElements | Operation::RemoveElements
@@ -565,7 +572,7 @@ pub(crate) fn hook_device_list<'a>(names: impl IntoIterator<Item = &'a String>) 
 
 /// The description of a set, or of a map if its elements have a value. Key and value are given by
 /// type and length.
-fn set_attributes(
+fn set_definition_attributes(
     name: &str,
     flags: u32,
     key: (u32, u32),
@@ -599,9 +606,9 @@ fn encode_comment(comment: &str) -> Vec<u8> {
 
 /// Batches of different families as one request, which the kernel carries out completely or not at
 /// all. That is faster than several requests. The kernel acknowledges only the last change.
-pub(crate) fn encode_as_one_transaction(batches: &[Batch]) -> Vec<u8> {
+pub(crate) fn encode_as_one_transaction(batches: &[NftBatch]) -> Vec<u8> {
     let border = |kind, sequence| {
-        message(
+        encode_netfilter_message(
             kind,
             0,
             sequence,
@@ -617,7 +624,7 @@ pub(crate) fn encode_as_one_transaction(batches: &[Batch]) -> Vec<u8> {
     for (number, (family, (operation, attributes))) in (1..).zip(changes) {
         let acknowledge = if number == count { NLM_F_ACK } else { 0 };
         let kind = NFNL_SUBSYS_NFTABLES << 8 | *operation as u16;
-        bytes.extend(message(
+        bytes.extend(encode_netfilter_message(
             kind,
             operation.flags() | acknowledge,
             number,
@@ -630,14 +637,14 @@ pub(crate) fn encode_as_one_transaction(batches: &[Batch]) -> Vec<u8> {
 }
 
 /// Encodes an element of an nftables set with this key.
-pub(crate) fn element(key: &[u8]) -> Attributes {
+pub(crate) fn set_element(key: &[u8]) -> Attributes {
     Attributes::new().nested(NFTA_SET_ELEM_KEY, &data_value_attribute(key))
 }
 
 /// A set element for a number that expires after `lifetime`.
 pub(crate) fn expiring_element(number: u32, lifetime: Duration) -> Attributes {
     // Use at least 1 ms: with a timeout of zero, the kernel would keep the element forever.
-    element(&number.to_ne_bytes()).duration(
+    set_element(&number.to_ne_bytes()).duration(
         NFTA_SET_ELEM_TIMEOUT,
         lifetime.max(Duration::from_millis(1)),
     )
@@ -645,17 +652,17 @@ pub(crate) fn expiring_element(number: u32, lifetime: Duration) -> Attributes {
 
 /// Encodes an element of an nftables map, with its key and its value.
 pub(crate) fn map_element(key: &[u8], data: &[u8]) -> Attributes {
-    element(key).nested(NFTA_SET_ELEM_DATA, &data_value_attribute(data))
+    set_element(key).nested(NFTA_SET_ELEM_DATA, &data_value_attribute(data))
 }
 
 /// An element of a map of [`VERDICTS`] that jumps to a chain.
 pub(crate) fn jump_map_element(key: &[u8], chain: &str) -> Attributes {
-    element(key).nested(NFTA_SET_ELEM_DATA, &jump_to(chain))
+    set_element(key).nested(NFTA_SET_ELEM_DATA, &jump_to(chain))
 }
 
 /// A request for a dump of all elements of a set.
-pub(crate) fn dump_elements(family: Family, table: &TableName, set: &str) -> Vec<u8> {
-    dump(
+pub(crate) fn set_elements_dump_request(family: Family, table: &TableName, set: &str) -> Vec<u8> {
+    encode_dump_request(
         NFT_MSG_GETSETELEM,
         family as u8,
         &set_name_attribute(set).name(NFTA_TABLE_NAME, &table.text),
@@ -667,26 +674,26 @@ pub(super) fn table_and_rules_requests(family: Family, table: &TableName) -> [Ve
     let name = Attributes::new().name(NFTA_TABLE_NAME, &table.text);
     let get_table = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETTABLE;
     [
-        message(get_table, NLM_F_ACK, 0, family.header(), &name),
-        dump(NFT_MSG_GETRULE, family as u8, &name),
+        encode_netfilter_message(get_table, NLM_F_ACK, 0, family.header(), &name),
+        encode_dump_request(NFT_MSG_GETRULE, family as u8, &name),
     ]
 }
 
 /// A request for a dump of all chains of all tables.
-pub(crate) fn dump_chains() -> Vec<u8> {
-    dump(NFT_MSG_GETCHAIN, 0, &Attributes::new())
+pub(crate) fn chains_dump_request() -> Vec<u8> {
+    encode_dump_request(NFT_MSG_GETCHAIN, 0, &Attributes::new())
 }
 
 /// A request for a dump of the rules of a chain. `family` is the kernel's number.
-pub(crate) fn dump_rules(family: u8, table: &str, chain: &str) -> Vec<u8> {
+pub(crate) fn rules_dump_request(family: u8, table: &str, chain: &str) -> Vec<u8> {
     let chain = Attributes::new()
         .name(NFTA_TABLE_NAME, table)
         .name(NFTA_RULE_CHAIN, chain);
-    dump(NFT_MSG_GETRULE, family, &chain)
+    encode_dump_request(NFT_MSG_GETRULE, family, &chain)
 }
 
-fn dump(kind: u16, family: u8, what: &Attributes) -> Vec<u8> {
-    message(
+fn encode_dump_request(kind: u16, family: u8, what: &Attributes) -> Vec<u8> {
+    encode_netfilter_message(
         NFNL_SUBSYS_NFTABLES << 8 | kind,
         NLM_F_DUMP,
         0,
@@ -695,27 +702,29 @@ fn dump(kind: u16, family: u8, what: &Attributes) -> Vec<u8> {
     )
 }
 
-/// The keys in a part of the answer to [`dump_elements`].
+/// The keys in a part of the answer to [`set_elements_dump_request`].
 pub(crate) fn parse_element_keys(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
-    elements(reply.get(NETFILTER_HEADER..).unwrap_or_default()).filter_map(element_key)
+    parse_set_elements(reply.get(NETFILTER_HEADER..).unwrap_or_default()).filter_map(element_key)
 }
 
-/// The keys in a part of the answer to [`dump_elements`], each with the time until it expires.
+/// The keys in a part of the answer to [`set_elements_dump_request`], each with the time until it
+/// expires.
 pub(super) fn parse_element_expirations(reply: &[u8]) -> impl Iterator<Item = (&[u8], Duration)> {
-    elements(reply.get(NETFILTER_HEADER..).unwrap_or_default()).filter_map(|element| {
-        let expiration = attributes(element, NFTA_SET_ELEM_EXPIRATION).next()?;
+    parse_set_elements(reply.get(NETFILTER_HEADER..).unwrap_or_default()).filter_map(|element| {
+        let expiration = attribute_payloads(element, NFTA_SET_ELEM_EXPIRATION).next()?;
         let milliseconds = u64::from_be_bytes(*expiration.first_chunk()?);
         Some((element_key(element)?, Duration::from_millis(milliseconds)))
     })
 }
 
-fn elements(set: &[u8]) -> impl Iterator<Item = &[u8]> {
-    attributes(set, NFTA_SET_ELEM_LIST_ELEMENTS).flat_map(|list| attributes(list, NFTA_LIST_ELEM))
+fn parse_set_elements(set: &[u8]) -> impl Iterator<Item = &[u8]> {
+    attribute_payloads(set, NFTA_SET_ELEM_LIST_ELEMENTS)
+        .flat_map(|list| attribute_payloads(list, NFTA_LIST_ELEM))
 }
 
 fn element_key(element: &[u8]) -> Option<&[u8]> {
-    let key = attributes(element, NFTA_SET_ELEM_KEY).next()?;
-    attributes(key, NFTA_DATA_VALUE).next()
+    let key = attribute_payloads(element, NFTA_SET_ELEM_KEY).next()?;
+    attribute_payloads(key, NFTA_DATA_VALUE).next()
 }
 
 /// Opens a netlink socket that receives an event for each change of the nftables ruleset.
@@ -740,7 +749,7 @@ pub(crate) fn read_changes_by_others<K: Ord + Copy>(
     let mut changed = BTreeSet::new();
     let has_lost = read_events(events, |packet| {
         for WatchedTable { key, family, name } in tables {
-            if changed_families(packet, name, &[own_port]).contains(family) {
+            if families_changed_by_others(packet, name, &[own_port]).contains(family) {
                 changed.insert(*key);
             }
         }
@@ -750,7 +759,7 @@ pub(crate) fn read_changes_by_others<K: Ord + Copy>(
 
 /// The families in which a packet of events shows a change of `table` by a socket other than those
 /// in `own_ports`.
-fn changed_families(packet: &[u8], table: &TableName, own_ports: &[u32]) -> Vec<Family> {
+fn families_changed_by_others(packet: &[u8], table: &TableName, own_ports: &[u32]) -> Vec<Family> {
     // The first attribute of each message is the table's name.
     let name = Attributes::new().name(NFTA_TABLE_NAME, &table.text);
     let changes = messages(packet).filter(|message| {
@@ -779,7 +788,7 @@ mod tests {
 
     #[test]
     fn only_the_last_change_of_a_batch_is_acknowledged() {
-        let batch = Batch::removal(Family::Netdev, &TableName::new("t"));
+        let batch = NftBatch::removal(Family::Netdev, &TableName::new("t"));
         let mut acknowledged = Vec::new();
         let mut sequence = Vec::new();
         let mut rest = &*batch.encode();
@@ -826,7 +835,7 @@ mod tests {
         let added = NFNL_SUBSYS_NFTABLES << 8 | 6;
         let ours = body(Family::Netdev, "chinthe");
         let changed = |kind, port, body: &[u8]| {
-            changed_families(
+            families_changed_by_others(
                 &from_kernel(kind, 0, port, body),
                 &TableName::of_instance(1),
                 &[4, 5],
@@ -849,7 +858,7 @@ mod tests {
         #[test]
         fn random_packets_are_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = parse_element_keys(&bytes).count();
-            let _ = changed_families(&bytes, &TableName::of_instance(1), &[1]);
+            let _ = families_changed_by_others(&bytes, &TableName::of_instance(1), &[1]);
         }
     }
 }

@@ -22,12 +22,12 @@ use std::time::Duration;
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::nf_tables::{
-    ARP_INPUT, Batch, Family, INGRESS, PREROUTING, TYPE_MARK, TableName, dump_elements,
-    expiring_element, parse_element_expirations,
+    ARP_INPUT, Family, INGRESS, NftBatch, PREROUTING, TYPE_MARK, TableName, expiring_element,
+    parse_element_expirations, set_elements_dump_request,
 };
-use super::rule::{Header, Meta, Rule, interface_name};
+use super::rule::{Header, Meta, NftRule, padded_interface_name};
 use super::uapi::NFTA_HOOK_DEV;
-use super::{Version, octets, request};
+use super::{IpVersion, octets, request};
 use chinthe_core::Mac;
 use chinthe_core::timing::RULE_RENEWAL_TOLERANCE;
 use chinthe_wire::renewal;
@@ -46,9 +46,9 @@ const CHAIN: &str = "renewal";
 const ALIVE: &str = "alive";
 const ALIVE_KEY: u32 = 1;
 
-/// Adds an nftables set of numbers, and the chain with which [`Renewer::renew_set_elements`] can
-/// renew its elements for `lifetime` by sending packets. A table can have only one such set.
-pub(crate) fn add_renewable_set(batch: &mut Batch, set: &str, lifetime: Duration) {
+/// Adds an nftables set of numbers, and the chain with which [`NftSetRenewer::renew_set_elements`]
+/// can renew its elements for `lifetime` by sending packets. A table can have only one such set.
+pub(crate) fn add_renewable_set(batch: &mut NftBatch, set: &str, lifetime: Duration) {
     batch.add_dynamic_set(set, (TYPE_MARK, 4), None);
     let hook = match batch.family {
         Family::Netdev => batch.hook(INGRESS, FIRST).name(NFTA_HOOK_DEV, "lo"),
@@ -66,37 +66,37 @@ pub(crate) fn add_renewable_set(batch: &mut Batch, set: &str, lifetime: Duration
     batch.add_rules(CHAIN, &[renewal, packet.drop()]);
 }
 
-/// A rule that matches the packets that a [`Renewer`] sends to the table of `batch`.
-fn match_renewal_packet(batch: &Batch) -> Rule {
-    let to = |rule: Rule, address| {
-        let offset = Version::of(address).destination_offset;
+/// A rule that matches the packets that a [`NftSetRenewer`] sends to the table of `batch`.
+fn match_renewal_packet(batch: &NftBatch) -> NftRule {
+    let to = |rule: NftRule, address| {
+        let offset = IpVersion::of(address).destination_offset;
         rule.protocol_is(renewal::PROTOCOL)
             .bytes_are(Header::Network, offset, &octets(address))
     };
-    let rule = Rule::new();
+    let rule = NftRule::new();
     let rule = match batch.family {
         Family::Netdev => rule.meta_is(Meta::EtherType, &(libc::ETH_P_ARP as u16).to_be_bytes()),
         Family::Arp => rule,
         Family::Inet => to(
-            Version::IPV4.match_inet_packet(),
+            IpVersion::IPV4.match_inet_packet(),
             Ipv4Addr::LOCALHOST.into(),
         ),
         Family::Ipv4 => to(rule, Ipv4Addr::LOCALHOST.into()),
         Family::Ipv6 => to(rule, Ipv6Addr::LOCALHOST.into()),
     };
-    let local = rule.meta_is(Meta::InputInterface, &interface_name("lo"));
-    let id = batch.table.hash_id(batch.family);
+    let local = rule.meta_is(Meta::InputInterface, &padded_interface_name("lo"));
+    let id = batch.table.hash_of_family_and_name(batch.family);
     local.bytes_are(Header::Network, renewal::TABLE_OFFSET, &id)
 }
 
 /// Lets the base chains that are added afterwards apply only for `lifetime` after the last renewal.
 /// So the table has no effect some seconds after its process has died or begun to hang.
-pub(crate) fn expire_rules_unless_renewed(batch: &mut Batch, lifetime: Duration) {
+pub(crate) fn expire_rules_unless_renewed(batch: &mut NftBatch, lifetime: Duration) {
     add_renewable_set(batch, ALIVE, lifetime);
     batch.empty_set(ALIVE);
     batch.add_elements(ALIVE, [expiring_element(ALIVE_KEY, lifetime)]);
-    let expired = Rule::new()
-        .load_constant_key(ALIVE_KEY)
+    let expired = NftRule::new()
+        .load_constant_as_set_key(ALIVE_KEY)
         .not_in_set(ALIVE)
         .accept();
     batch.first_rule = Some(expired.with_comment("chinthe no longer renews this table"));
@@ -116,9 +116,9 @@ pub(crate) struct RenewableSet<'a> {
 /// interface. It receives nothing. The threads of a process share one, because closing a packet
 /// socket takes milliseconds.
 #[derive(Clone)]
-pub(crate) struct Renewer(Arc<Mutex<Option<Socket>>>);
+pub(crate) struct NftSetRenewer(Arc<Mutex<Option<Socket>>>);
 
-impl Renewer {
+impl NftSetRenewer {
     /// Opens the packet socket for renewing nftables set elements. Without `CAP_NET_RAW` that fails
     /// silently, and no packets are sent.
     pub(crate) fn open() -> Self {
@@ -129,7 +129,7 @@ impl Renewer {
     /// Renews the [lifetime](expire_rules_unless_renewed) of an nftables table by a packet, if it
     /// has one. Returns false if that has failed, so that a transaction is needed. `kernel` is a
     /// netfilter socket.
-    pub(super) fn renew_table(&self, kernel: &OwnedFd, table: &Batch) -> bool {
+    pub(super) fn renew_table(&self, kernel: &OwnedFd, table: &NftBatch) -> bool {
         let Some(lifetime) = table.lifetime else {
             return true;
         };
@@ -151,7 +151,7 @@ impl Renewer {
         set: &RenewableSet<'_>,
         keys: &[u32],
     ) -> bool {
-        let id = set.table.hash_id(set.family);
+        let id = set.table.hash_of_family_and_name(set.family);
         let (ethertype, packet) = match set.family {
             Family::Netdev | Family::Arp => (libc::ETH_P_ARP, renewal::arp(id)),
             Family::Inet | Family::Ipv4 => (libc::ETH_P_IP, renewal::ipv4(id)),
@@ -160,7 +160,7 @@ impl Renewer {
         for &key in keys {
             self.send_renewal_packet(ethertype as u16, key, &packet);
         }
-        let dump = dump_elements(set.family, set.table, set.name);
+        let dump = set_elements_dump_request(set.family, set.table, set.name);
         let reply = request(kernel, &dump).unwrap_or_default();
         let elements = reply
             .content
@@ -177,7 +177,7 @@ impl Renewer {
     fn send_renewal_packet(&self, ethertype: u16, mark: u32, packet: &[u8]) {
         let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(socket) = &*socket
-            && let Ok(loopback) = link_address(LOOPBACK, ethertype, Mac::default())
+            && let Ok(loopback) = link_layer_socket_address(LOOPBACK, ethertype, Mac::default())
             && socket.set_mark(mark).is_ok()
         {
             let _ = socket.send_to(packet, &loopback);
@@ -187,7 +187,11 @@ impl Renewer {
 
 /// The address of a packet socket, or of the recipient of its frame.
 #[allow(unsafe_code)]
-pub(crate) fn link_address(interface: u32, ethertype: u16, mac: Mac) -> io::Result<SockAddr> {
+pub(crate) fn link_layer_socket_address(
+    interface: u32,
+    ethertype: u16,
+    mac: Mac,
+) -> io::Result<SockAddr> {
     // SAFETY: `sockaddr_ll` fits into the storage, which is zeroed, and `length` is set to its
     // size.
     let ((), address) = unsafe {

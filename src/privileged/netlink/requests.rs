@@ -21,7 +21,7 @@ const QUEUE: usize = 1024;
 /// A handle on a thread that sends netlink requests to the kernel, in order. If the thread could
 /// not start, as on a kernel without a firewall, each request fails with that error.
 #[derive(Clone)]
-pub(crate) struct Requests {
+pub(crate) struct NetlinkRequestThread {
     /// The job queue of the thread and the netlink port id of its socket, or the error with which
     /// it failed to start.
     thread: Result<(SyncSender<Job>, u32), Arc<io::Error>>,
@@ -33,7 +33,7 @@ type Job = Box<dyn FnOnce(&OwnedFd) + Send>;
 /// The answer to a request that the kernel may still be working on.
 pub(crate) struct PendingReply<T = Reply>(oneshot::Receiver<io::Result<T>>);
 
-impl Requests {
+impl NetlinkRequestThread {
     /// Starts a request thread with this name. Without a `protocol` its socket is `NETLINK_ROUTE`,
     /// for addresses and routes.
     pub(crate) fn start(name: &str, protocol: Option<Protocol>) -> Self {

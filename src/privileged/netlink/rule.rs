@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::uapi::*;
-use super::{Attributes, Version, octets};
+use super::{Attributes, IpVersion, octets};
 use chinthe_config::ServedPorts;
 
 /// The name template for an anonymous map. The kernel fills in a number.
@@ -34,9 +34,9 @@ pub(crate) enum Meta {
     Family = 15,
     /// The number of the protocol above IP.
     IpProtocol = 16,
-    /// The [name](interface_name) of the interface through which the packet has arrived.
+    /// The [name](padded_interface_name) of the interface through which the packet has arrived.
     InputInterface = 6,
-    /// The [name](interface_name) of the interface through which the packet leaves.
+    /// The [name](padded_interface_name) of the interface through which the packet leaves.
     OutputInterface = 7,
     /// The packet mark, a number that rules can change. It does not leave the machine.
     Mark = 3,
@@ -52,7 +52,7 @@ pub(crate) enum Meta {
 /// The name of an interface, padded with zeros as rules compare it. Rules use names instead of
 /// indexes, because nft(8) could not load a saved listing with an index before the interface
 /// exists.
-pub(crate) fn interface_name(name: &str) -> [u8; 16] {
+pub(crate) fn padded_interface_name(name: &str) -> [u8; 16] {
     std::array::from_fn(|at| name.as_bytes().get(at).copied().unwrap_or(0))
 }
 
@@ -146,19 +146,19 @@ const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 /// A builder for an nftables rule. Each method appends expressions. A method that "continues if" is
 /// a condition: the rule ends there for other packets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Rule {
+pub(crate) struct NftRule {
     pub(super) expressions: Attributes,
     pub(super) comment: Option<&'static str>,
 }
 
-impl Rule {
+impl NftRule {
     pub(crate) fn new() -> Self {
         Self::default()
     }
 
     /// Continues if a property of the packet equals `value`.
     pub(crate) fn meta_is(self, key: Meta, value: &[u8]) -> Self {
-        self.load_meta(key, 0).compare(value)
+        self.load_meta(key, 0).equals(value)
     }
 
     /// Continues if the protocol above IP has this number.
@@ -207,7 +207,7 @@ impl Rule {
     /// Continues if the packet has the bytes `value` at `offset` in `header`.
     pub(crate) fn bytes_are(self, header: Header, offset: u32, value: &[u8]) -> Self {
         self.load(header, offset, value.len() as u32, 0)
-            .compare(value)
+            .equals(value)
     }
 
     /// Continues if bytes of the packet differ from the value.
@@ -223,17 +223,22 @@ impl Rule {
 
     /// Copies bytes of the packet into the registers from number `register` on.
     pub(crate) fn load(self, header: Header, offset: u32, length: u32, register: u32) -> Self {
-        let load =
-            payload(header, offset, length).number(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
+        let load = payload_attributes(header, offset, length)
+            .number(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
         self.expression("payload", &load)
     }
 
     /// Overwrites `length` bytes of the packet, at `offset` in `header`, with the value that the
     /// rule has loaded into its first register.
-    pub(crate) fn store(self, header: Header, offset: u32, length: u32) -> Self {
+    pub(crate) fn write_loaded_bytes_to_packet(
+        self,
+        header: Header,
+        offset: u32,
+        length: u32,
+    ) -> Self {
         self.expression(
             "payload",
-            &payload(header, offset, length).number(NFTA_PAYLOAD_SREG, NFT_REG32_00),
+            &payload_attributes(header, offset, length).number(NFTA_PAYLOAD_SREG, NFT_REG32_00),
         )
     }
 
@@ -246,7 +251,7 @@ impl Rule {
         length: u32,
         checksum: u32,
     ) -> Self {
-        let store = payload(header, offset, length)
+        let store = payload_attributes(header, offset, length)
             .number(NFTA_PAYLOAD_SREG, NFT_REG32_00)
             .number(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET)
             .number(NFTA_PAYLOAD_CSUM_OFFSET, checksum);
@@ -260,7 +265,7 @@ impl Rule {
 
     /// Continues if the packet is for a connection or a listener with the option `IP_TRANSPARENT`.
     pub(crate) fn only_to_transparent_socket(self) -> Self {
-        self.load_socket(NFT_SOCKET_TRANSPARENT).compare(&[1])
+        self.load_socket(NFT_SOCKET_TRANSPARENT).equals(&[1])
     }
 
     /// Continues if the packet is for a connection with `IP_TRANSPARENT`, also a half-open or ended
@@ -281,7 +286,7 @@ impl Rule {
     pub(crate) fn tproxy_to(self, address: SocketAddr) -> Self {
         // Put the port into register 4, because an IPv6 address takes the registers 0 to 3.
         let port = 4;
-        let family = Version::of(address.ip()).family.into();
+        let family = IpVersion::of(address.ip()).family.into();
         let listener = Attributes::new()
             .number(NFTA_TPROXY_FAMILY, family)
             .number(NFTA_TPROXY_REG_ADDR, NFT_REG32_00)
@@ -341,16 +346,16 @@ impl Rule {
     pub(crate) fn only_first_syn(self) -> Self {
         self.only_tcp()
             .load_tcp_flags()
-            .change_bits(&ACK_OR_SYN, &[0])
-            .compare(&SYN)
+            .mask_and_xor(&ACK_OR_SYN, &[0])
+            .equals(&SYN)
     }
 
     /// Continues if the packet is TCP with the flag RST and without ACK.
     pub(crate) fn only_reset_without_ack(self) -> Self {
         self.only_tcp()
             .load_tcp_flags()
-            .change_bits(&ACK_OR_RST, &[0])
-            .compare(&RST)
+            .mask_and_xor(&ACK_OR_RST, &[0])
+            .equals(&RST)
     }
 
     /// Loads the flags of a TCP packet.
@@ -435,7 +440,7 @@ impl Rule {
 
     /// Continues if a property of the conntrack entry equals `value`.
     pub(crate) fn ct_is(self, what: Ct, value: &[u8]) -> Self {
-        self.load_ct(what, 0).compare(value)
+        self.load_ct(what, 0).equals(value)
     }
 
     /// Continues if the loaded value is at least `value`. Both are compared in network byte order.
@@ -446,7 +451,7 @@ impl Rule {
     /// Continues if the loaded value is from `first` to `last`.
     pub(crate) fn within(self, first: &[u8], last: &[u8]) -> Self {
         if first == last {
-            self.compare(first)
+            self.equals(first)
         } else {
             self.at_least(first).compare_with(NFT_CMP_LTE, last)
         }
@@ -470,7 +475,7 @@ impl Rule {
 
     /// Continues if the loaded bytes have all bits of `mask`.
     pub(crate) fn has_all(self, mask: &[u8]) -> Self {
-        self.change_bits(mask, &vec![0; mask.len()]).compare(mask)
+        self.mask_and_xor(mask, &vec![0; mask.len()]).equals(mask)
     }
 
     /// Continues if no bit of the mask is set in the loaded value.
@@ -480,12 +485,12 @@ impl Rule {
 
     fn compare_masked_with_zero(self, mask: &[u8], comparison: u32) -> Self {
         let zeros = vec![0; mask.len()];
-        self.change_bits(mask, &zeros)
+        self.mask_and_xor(mask, &zeros)
             .compare_with(comparison, &zeros)
     }
 
     /// Replaces the loaded value by `(value & mask) ^ flip`.
-    fn change_bits(self, mask: &[u8], flip: &[u8]) -> Self {
+    fn mask_and_xor(self, mask: &[u8], flip: &[u8]) -> Self {
         let change = Attributes::from_numbers(&[
             (NFTA_BITWISE_SREG, NFT_REG32_00),
             (NFTA_BITWISE_DREG, NFT_REG32_00),
@@ -504,16 +509,16 @@ impl Rule {
     /// Clears these bits in the conntrack mark of the packet's connection.
     pub(crate) fn clear_ct_mark_bits(self, bits: u32) -> Self {
         self.load_ct(Ct::Mark, 0)
-            .change_bits(&(!bits).to_ne_bytes(), &[0; 4])
+            .mask_and_xor(&(!bits).to_ne_bytes(), &[0; 4])
             .set_ct(Ct::Mark)
     }
 
     fn set_bits(self, bits: u32) -> Self {
-        self.change_bits(&(!bits).to_ne_bytes(), &bits.to_ne_bytes())
+        self.mask_and_xor(&(!bits).to_ne_bytes(), &bits.to_ne_bytes())
     }
 
     /// Lets the kernel send only these kinds of conntrack events for the connection.
-    pub(crate) fn limit_events(self, events: u32) -> Self {
+    pub(crate) fn limit_conntrack_events(self, events: u32) -> Self {
         // Load `events` as a counter with only one value instead of as a constant. nft(8) lists a
         // constant by the names of its bits, and can't parse the name `mark`.
         self.load_counter(events, 1).set_ct(Ct::Events)
@@ -553,7 +558,7 @@ impl Rule {
     /// Continues if the packet is for one of this machine's own addresses.
     pub(crate) fn only_to_this_host(self) -> Self {
         self.load_fib_result(NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR)
-            .compare(&RTN_LOCAL.to_ne_bytes())
+            .equals(&RTN_LOCAL.to_ne_bytes())
     }
 
     /// Continues if the packet is for none of this machine's own addresses.
@@ -566,7 +571,7 @@ impl Rule {
     /// section 2.2).
     pub(crate) fn only_without_reverse_path(self) -> Self {
         self.load_fib_result(NFT_FIB_RESULT_OIF, NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF)
-            .compare(&[0; 4])
+            .equals(&[0; 4])
     }
 
     fn load_fib_result(self, result: u32, flags: u32) -> Self {
@@ -580,7 +585,7 @@ impl Rule {
 
     /// Applies SNAT to the loaded address. The source port is kept if it is free and at least
     /// [`FIRST_SOURCE_PORT`], unless `is_random`.
-    pub(crate) fn snat(self, version: Version, is_random: bool) -> Self {
+    pub(crate) fn snat(self, version: IpVersion, is_random: bool) -> Self {
         // Put the port range into the registers 4 and 5, because an IPv6 address takes the
         // registers 0 to 3.
         let first = 4;
@@ -590,7 +595,7 @@ impl Rule {
         } else {
             0
         };
-        let ports = nat(NFT_NAT_SNAT, version)
+        let ports = nat_attributes(NFT_NAT_SNAT, version)
             .number(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + first)
             .number(NFTA_NAT_REG_PROTO_MAX, NFT_REG32_00 + last);
         self.load_bytes_at(&FIRST_SOURCE_PORT.to_be_bytes(), first)
@@ -602,26 +607,26 @@ impl Rule {
     }
 
     /// Applies DNAT to the loaded address, and to the port in the register after it.
-    pub(crate) fn dnat(self, version: Version) -> Self {
+    pub(crate) fn dnat(self, version: IpVersion) -> Self {
         let port = NFT_REG32_00 + version.register_after_address();
         self.expression(
             "nat",
-            &nat(NFT_NAT_DNAT, version).number(NFTA_NAT_REG_PROTO_MIN, port),
+            &nat_attributes(NFT_NAT_DNAT, version).number(NFTA_NAT_REG_PROTO_MIN, port),
         )
     }
 
     /// DNAT to the packet's own destination. Later NAT chains then leave the connection alone.
-    pub(crate) fn dnat_to_same_destination(self, version: Version) -> Self {
+    pub(crate) fn dnat_to_same_destination(self, version: IpVersion) -> Self {
         version
             .load_destination(self)
-            .expression("nat", &nat(NFT_NAT_DNAT, version))
+            .expression("nat", &nat_attributes(NFT_NAT_DNAT, version))
     }
 
     /// Loads a constant `number` as the key for a set of the type `mark`. nft(8) has no syntax for
     /// a constant key, so this loads the packet's mark and overwrites all its bits in the register.
-    pub(crate) fn load_constant_key(self, number: u32) -> Self {
+    pub(crate) fn load_constant_as_set_key(self, number: u32) -> Self {
         self.load_meta(Meta::Mark, 0)
-            .change_bits(&[0; 4], &number.to_ne_bytes())
+            .mask_and_xor(&[0; 4], &number.to_ne_bytes())
     }
 
     /// Loads a constant of up to 16 bytes into the rule's first registers.
@@ -634,13 +639,13 @@ impl Rule {
     }
 
     /// Continues if the loaded value is in a map, and loads what the map has for it.
-    pub(crate) fn look_up(self, map: &str) -> Self {
+    pub(crate) fn look_up_in_named_map(self, map: &str) -> Self {
         self.lookup_expression(named_set(map), NFT_REG32_00, NFT_REG32_00)
     }
 
     /// Looks the registers from number `register` on up in a map that is a part of this rule, and
     /// loads the result there.
-    pub(crate) fn look_up_in(self, map: AnonymousMap, register: u32) -> Self {
+    pub(crate) fn look_up_in_anonymous_map(self, map: AnonymousMap, register: u32) -> Self {
         let register = NFT_REG32_00 + register;
         self.lookup_expression(
             named_set(ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0),
@@ -718,7 +723,7 @@ impl Rule {
     }
 
     /// Drops a packet, and replies with "port unreachable" (RFC 792, RFC 4443 section 3.1).
-    pub(crate) fn reject_by_icmp(self, version: Version) -> Self {
+    pub(crate) fn reject_by_icmp(self, version: IpVersion) -> Self {
         let code = if version.is_ipv4() { 3 } else { 4 };
         let reject = Attributes::from_numbers(&[(NFTA_REJECT_TYPE, NFT_REJECT_ICMP_UNREACH)]);
         self.expression("reject", &reject.bytes(NFTA_REJECT_ICMP_CODE, &[code]))
@@ -744,7 +749,7 @@ impl Rule {
         self.expression("immediate", &load)
     }
 
-    fn compare(self, value: &[u8]) -> Self {
+    fn equals(self, value: &[u8]) -> Self {
         self.compare_with(NFT_CMP_EQ, value)
     }
 
@@ -770,7 +775,7 @@ impl Rule {
 
 /// The attributes of an nftables `payload` expression that select `length` bytes at `offset` in
 /// `header`.
-fn payload(header: Header, offset: u32, length: u32) -> Attributes {
+fn payload_attributes(header: Header, offset: u32, length: u32) -> Attributes {
     let position = Attributes::from_numbers(&[
         (NFTA_PAYLOAD_BASE, header as u32),
         (NFTA_PAYLOAD_OFFSET, offset),
@@ -780,7 +785,7 @@ fn payload(header: Header, offset: u32, length: u32) -> Attributes {
 
 /// The attributes of an nftables `nat` expression that translates to the address in the first
 /// register. `kind` selects SNAT or DNAT.
-fn nat(kind: u32, version: Version) -> Attributes {
+fn nat_attributes(kind: u32, version: IpVersion) -> Attributes {
     let nat = Attributes::from_numbers(&[
         (NFTA_NAT_TYPE, kind),
         (NFTA_NAT_FAMILY, version.family.into()),

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::nf_tables::{TYPE_IPV4, TYPE_IPV6, TYPE_PORT, element};
-use super::rule::{Ct, DESTINATION_PORT, Header, Meta, Rule};
+use super::nf_tables::{TYPE_IPV4, TYPE_IPV6, TYPE_PORT, set_element};
+use super::rule::{Ct, DESTINATION_PORT, Header, Meta, NftRule};
 use super::{Attributes, octets};
 use chinthe_config::ServedPorts;
 
@@ -12,7 +12,7 @@ const IPV4_CHECKSUM: u32 = 10;
 
 /// What differs between the packets of IPv4 and IPv6.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Version {
+pub(crate) struct IpVersion {
     /// The netfilter protocol family of this IP version, as [`Meta::Family`] loads it.
     pub(crate) family: u8,
     pub(crate) ether_type: [u8; 2],
@@ -34,7 +34,7 @@ pub(crate) struct Version {
     pub(crate) echo_reply: u8,
 }
 
-impl Version {
+impl IpVersion {
     #[rustfmt::skip]
     pub(crate) const IPV4: Self = Self {
         family: 2, ether_type: [0x08, 0x00], address: (TYPE_IPV4, 4),
@@ -87,7 +87,7 @@ impl Version {
     ) -> impl Iterator<Item = Attributes> {
         addresses
             .filter(move |address| self.is_version_of(*address))
-            .map(|address| element(&octets(address)))
+            .map(|address| set_element(&octets(address)))
     }
 
     /// The nftables type and the length of an address with a port. nft(8) encodes a concatenation
@@ -108,27 +108,27 @@ impl Version {
     }
 
     /// A rule that matches packets of this IP version, in a table of the family `inet`.
-    pub(crate) fn match_inet_packet(self) -> Rule {
-        Rule::new().meta_is(Meta::Family, &[self.family])
+    pub(crate) fn match_inet_packet(self) -> NftRule {
+        NftRule::new().meta_is(Meta::Family, &[self.family])
     }
 
     /// A rule that matches packets of this IP version, in a table of the family `netdev`.
-    pub(crate) fn match_netdev_packet(self) -> Rule {
-        Rule::new().meta_is(Meta::EtherType, &self.ether_type)
+    pub(crate) fn match_netdev_packet(self) -> NftRule {
+        NftRule::new().meta_is(Meta::EtherType, &self.ether_type)
     }
 
     /// Extends `rule` to load the packet's source address into the first registers.
-    pub(crate) fn load_source(self, rule: Rule) -> Rule {
+    pub(crate) fn load_source(self, rule: NftRule) -> NftRule {
         rule.load(Header::Network, self.source_offset, self.address.1, 0)
     }
 
     /// Extends `rule` to load the packet's destination address into the first registers.
-    pub(crate) fn load_destination(self, rule: Rule) -> Rule {
+    pub(crate) fn load_destination(self, rule: NftRule) -> NftRule {
         rule.load(Header::Network, self.destination_offset, self.address.1, 0)
     }
 
     /// Continues if the packet is for one of these ports, at their address if they have one.
-    pub(crate) fn only_to_ports(self, rule: Rule, ports: &ServedPorts) -> Rule {
+    pub(crate) fn only_to_ports(self, rule: NftRule, ports: &ServedPorts) -> NftRule {
         let rule = rule.port_is_within(DESTINATION_PORT, ports);
         match ports.first.ip() {
             any if any.is_unspecified() => rule,
@@ -137,7 +137,7 @@ impl Version {
     }
 
     /// Loads the source address and port into the registers from number `register` on.
-    pub(crate) fn load_source_and_port(self, rule: Rule, register: u32) -> Rule {
+    pub(crate) fn load_source_and_port(self, rule: NftRule, register: u32) -> NftRule {
         rule.load(
             Header::Network,
             self.source_offset,
@@ -153,7 +153,7 @@ impl Version {
     }
 
     /// Loads the destination address and port into the registers from number `register` on.
-    pub(crate) fn load_destination_and_port(self, rule: Rule, register: u32) -> Rule {
+    pub(crate) fn load_destination_and_port(self, rule: NftRule, register: u32) -> NftRule {
         rule.load(
             Header::Network,
             self.destination_offset,
@@ -170,7 +170,7 @@ impl Version {
 
     /// Extends `rule` to load the packet's source and then its destination, each with its port, as
     /// a set key of the type [`connection_key_type`](Self::connection_key_type).
-    pub(crate) fn load_connection(self, rule: Rule) -> Rule {
+    pub(crate) fn load_connection(self, rule: NftRule) -> NftRule {
         self.load_destination_and_port(
             self.load_source_and_port(rule, 0),
             self.register_after_address() + 1,
@@ -178,23 +178,23 @@ impl Version {
     }
 
     /// Continues if the packet has this number of bytes behind an IP header without options.
-    pub(crate) fn payload_length_is(self, rule: Rule, length: u16) -> Rule {
+    pub(crate) fn payload_length_is(self, rule: NftRule, length: u16) -> NftRule {
         // The length field of IPv4 includes the header.
         let (offset, header) = if self.is_ipv4() { (2, 20) } else { (4, 0) };
         rule.bytes_are(Header::Network, offset, &(header + length).to_be_bytes())
     }
 
     /// Extends `rule` to load the packet's TTL or hop limit into the first register.
-    pub(crate) fn load_ttl(self, rule: Rule) -> Rule {
+    pub(crate) fn load_ttl(self, rule: NftRule) -> NftRule {
         rule.load(Header::Network, self.ttl_offset, 1, 0)
     }
 
-    pub(crate) fn set_ttl(self, rule: Rule, ttl: u8) -> Rule {
+    pub(crate) fn set_ttl(self, rule: NftRule, ttl: u8) -> NftRule {
         let rule = rule.load_bytes(&[ttl]);
         if self.is_ipv4() {
             rule.store_with_checksum(Header::Network, self.ttl_offset, 1, IPV4_CHECKSUM)
         } else {
-            rule.store(Header::Network, self.ttl_offset, 1)
+            rule.write_loaded_bytes_to_packet(Header::Network, self.ttl_offset, 1)
         }
     }
 }

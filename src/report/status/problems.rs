@@ -20,7 +20,7 @@ use super::problem_details::{
 use super::subject::{Subject, SubjectKind};
 use super::wording::{self, message::Wording};
 use chinthe_config::Failure;
-use chinthe_core::guard::Part;
+use chinthe_core::guard::OptionalKernelFeature;
 use chinthe_core::{CheckFailure, CommandFailure, Mac};
 use chinthe_wire::seal::Reject;
 
@@ -207,7 +207,7 @@ problems! {
     ProcessUnconfined(process: String, error: String) "process_unconfined" Degraded Node after 0 s:
         "The guard or the forwarder of a node could not change its user, drop capabilities, or install its seccomp filter."
         => node::process_unconfined;
-    KernelRefuses(part: Part, error: String) "kernel_refuses" Degraded Node after 1 s:
+    KernelRefuses(part: OptionalKernelFeature, error: String) "kernel_refuses" Degraded Node after 1 s:
         "The kernel of a node refuses a part of a VIP: one of its `routes`, its tunnel, its multicast advertisements, or the rules for `share_port` or `active = \"all\"`."
         => node::kernel_refuses;
     OutOfResources() "out_of_resources" Degraded Node after 0 s:

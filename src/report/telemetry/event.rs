@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 use tracing::Level;
 
-use chinthe_core::{Phases, Transition, VipState};
+use chinthe_core::{TakeoverPhases, Transition, VipState};
 
 /// The `tracing` target of events. `CHINTHE_LOG` can select it like a module.
 pub(super) const EVENTS: &str = "chinthe::event";
@@ -351,7 +351,7 @@ impl<'a> Event<'a> {
     pub fn of_takeover(
         vip: &'a str,
         transition: &Transition,
-        phases: Phases,
+        phases: TakeoverPhases,
         announce: Duration,
         trace_id: &'a str,
     ) -> Self {

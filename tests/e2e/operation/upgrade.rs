@@ -16,7 +16,7 @@ use crate::support::cluster::{self, CHINTHE, Cluster, DEFAULT_CONFIG, WAIT_TIMEO
 use crate::support::echo::{assert_all_survive, listen_on};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::problems::{await_none, await_problem};
+use crate::support::problems::await_none;
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{INSTALLED, install};
@@ -475,6 +475,10 @@ fn a_rolling_upgrade_from_the_previous_release_loses_nothing(sandbox: Sandbox) -
         return Ok(());
     };
     install(&previous)?;
+    let text = DEFAULT_CONFIG
+        .with_options("cluster.nodes", "ha3 = '192.168.56.23'")
+        .with("vip.0.track.0.weight", 20)
+        .with_options("service.0.backend.0", "max_connections = 12");
     let builder = cluster::default_cluster(sandbox).program(INSTALLED);
     let builder = builder.nodes(3).config(ConfigSource::Proxied);
     let lab = builder.without_daemons().start()?;

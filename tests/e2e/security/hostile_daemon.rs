@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use chinthe_config::{Route, ServedPorts, SharedPort, Transport};
 use chinthe_core::guard::{
-    GuardVip, Inherited, ProbeTarget, Report, Ring, Shares, VipOrder, VipReport,
+    ConnectionShares, GuardVip, InheritedVip, ProbeTarget, Report, Ring, VipOrder, VipReport,
 };
 use chinthe_core::timing::{SLOWEST, Timing};
 use chinthe_core::{ConnectionList, Incarnation, Mac, MemberId, TcpConnection, Time, VipId};
 use chinthe_lab::{Lab, Node, Sandbox, holds_within};
 use chinthe_privileged::forwarding::{
-    self, Connection, ConnectionChange, DesiredState, ForwarderReport, Frontend, Message,
+    self, Connection, ConnectionChange, DesiredState, ForwarderReport, Frontend, ReplicationMessage,
 };
 use chinthe_privileged::guard::{GuardConfig, Order};
 use chinthe_privileged::launcher::channel::{Channel, Received};
-use chinthe_privileged::launcher::files::{Files, from_memory_file};
+use chinthe_privileged::launcher::files::{ConfigFiles, from_memory_file};
 use chinthe_privileged::launcher::{Reply, Request, Role};
 use chinthe_wire::seal::{self, Keyring};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
@@ -236,7 +236,7 @@ fn the_launcher_refuses_roles_ports_and_sockets_that_the_file_lacks(sandbox: San
         );
     }
     for request in [Request::ReadFiles, Request::WorkingFiles] {
-        let files: Files = from_memory_file(
+        let files: ConfigFiles = from_memory_file(
             attacker
                 .ask(&request, None)?
                 .ok()
@@ -278,7 +278,7 @@ fn named_guard_config(own: IpAddr) -> GuardConfig {
         is_routed: false,
         is_all_active: false,
         local_ports: [].into(),
-        inherited: Inherited::default(),
+        inherited: InheritedVip::default(),
     };
     GuardConfig {
         vips: vec![vip],
@@ -498,7 +498,7 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
     for id in [VipId(2), id] {
         orders.push(Order::SetShares(
             id,
-            Shares {
+            ConnectionShares {
                 nodes: vec![mac],
                 steps: u8::MAX,
                 is_by_source: true,
@@ -610,7 +610,7 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
     )?;
     let stream = attacker.expect(&mut forwarder, |report| match report {
         ForwarderReport::Send { message, .. } => match postcard::from_bytes(&message) {
-            Ok(Message::Start { stream }) => Some(stream),
+            Ok(ReplicationMessage::Start { stream }) => Some(stream),
             _ => None,
         },
         _ => None,
@@ -634,7 +634,7 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
     ]
     .into_iter()
     .chain(connections);
-    let message = Message::Changes {
+    let message = ReplicationMessage::Changes {
         stream,
         number: 0,
         changes: changes.chain([ConnectionChange::Complete]).collect(),

@@ -6,11 +6,11 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use chinthe_core::guard::VipOrder;
-use chinthe_core::limits::{self, OldLoads};
+use chinthe_core::limits::{self, OldDaemonLoads};
 use chinthe_core::{
     AdminState, BackendLoad, BackendLoads, BackendShares, Core, EndpointId, Incarnation, Input,
-    LinkState, Message, Output, Override, OverrideTarget, OverrideValue, Settings, Stamp, Time,
-    VipInstance, VipState, ideal_guard_reply,
+    LinkState, Message, Output, Override, OverrideStamp, OverrideTarget, OverrideValue, Settings,
+    Time, VipInstance, VipState, ideal_guard_reply,
 };
 
 use super::oracle::{Census, Oracle};
@@ -108,7 +108,7 @@ impl Proxy {
 struct OldDaemon {
     proxy: Proxy,
     /// What the running daemon knows about it.
-    loads: OldLoads,
+    loads: OldDaemonLoads,
     reports_at: Time,
 }
 
@@ -418,7 +418,7 @@ impl Cluster {
                     .core
                     .vips()
                     .iter()
-                    .any(VipInstance::has_hidden_addresses);
+                    .any(VipInstance::has_addresses_hidden_from_arp);
                 if node.is_stopping && node.core.is_stopped() && !drains {
                     if node.count_clients() > 0 {
                         self.oracle.record_death(false, now);
@@ -465,7 +465,7 @@ impl Cluster {
         }
         match output {
             Output::Advertise(advertisement) => {
-                self.node(index).core.confirm_beacon(now);
+                self.node(index).core.confirm_beacon_may_be_sent(now);
                 if !advertisement.extension.backend_loads.is_empty() {
                     self.oracle.check_report(index, now);
                 }
@@ -585,7 +585,7 @@ impl Cluster {
         self.last_number += 1;
         let entry = Override {
             value,
-            stamp: Stamp {
+            stamp: OverrideStamp {
                 milliseconds: self.last_number,
                 writer: member(0),
             },
@@ -692,7 +692,8 @@ impl Cluster {
 
     fn upgrade(&mut self, index: usize) {
         let now = self.now;
-        let can_upgrade = |node: &Node| !node.is_stopping && node.core.can_save(now);
+        let can_upgrade =
+            |node: &Node| !node.is_stopping && node.core.can_save_state_for_upgrade(now);
         if !self.nodes[index].as_ref().is_some_and(can_upgrade) {
             return;
         }
@@ -716,7 +717,7 @@ impl Cluster {
         node.core = core;
         node.old.push(OldDaemon {
             proxy: std::mem::take(&mut node.proxy),
-            loads: OldLoads::new(),
+            loads: OldDaemonLoads::new(),
             reports_at: now,
         });
         node.read_old_daemons(now);

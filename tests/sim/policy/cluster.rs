@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use chinthe_core::path_checks::{Check, Clients, Host, Outcome, Path, Way};
+use chinthe_core::path_checks::{
+    ClientActivity, Host, PathCheckOutcome, PathToCheck, PlannedPathCheck, Way,
+};
 use chinthe_core::{
     AdminState, Backend, Cause, CheckFailure, CommandFailure, Core, FailureKind, Incarnation,
-    Input, LinkState, ListenerState, Message, Output, Override, OverrideTarget, OverrideValue,
-    PortId, ServiceId, Stamp, Time, Transition, VipState, ideal_guard_reply, wildcard,
+    Input, LinkState, ListenerState, Message, Output, Override, OverrideStamp, OverrideTarget,
+    OverrideValue, PortId, ServiceId, Time, Transition, VipState, ideal_guard_reply, wildcard,
 };
 
 use super::chance::{Answer, CHECK_TIMEOUT};
@@ -69,7 +71,7 @@ struct Daemon {
     running: BTreeMap<Probe, bool>,
     /// When the next regular health check of each backend is due.
     regular_checks: BTreeMap<usize, Time>,
-    paths: BTreeMap<u64, (Check, Option<Outcome>)>,
+    paths: BTreeMap<u64, (PlannedPathCheck, Option<PathCheckOutcome>)>,
     reaches_gateway: Option<bool>,
     clients_due_at: Time,
     /// The ports with failing checks that have had clients in the last report.
@@ -237,7 +239,7 @@ impl<'a> Cluster<'a> {
         }
         match output {
             Output::Advertise(advertisement) => {
-                self.daemon(node).core.confirm_beacon(now);
+                self.daemon(node).core.confirm_beacon_may_be_sent(now);
                 for to in (0..self.setup.nodes).filter(|to| *to != node) {
                     self.send(node, to, Message::Advertisement(advertisement.clone()));
                 }
@@ -425,7 +427,7 @@ impl Cluster<'_> {
     }
 
     fn command(&mut self, target: OverrideTarget, value: OverrideValue) {
-        let stamp = Stamp {
+        let stamp = OverrideStamp {
             milliseconds: self.now.as_nanos(),
             writer: member(1),
         };
@@ -642,7 +644,7 @@ impl Cluster<'_> {
         self.start_run_after(next_at.since(now), node, run.probe);
     }
 
-    fn replace_path_checks(&mut self, node: usize, checks: BTreeMap<u64, Check>) {
+    fn replace_path_checks(&mut self, node: usize, checks: BTreeMap<u64, PlannedPathCheck>) {
         let Daemon { paths, probes, .. } = self.daemon(node);
         paths.retain(|number, _| checks.contains_key(number));
         probes.retain(
@@ -657,9 +659,9 @@ impl Cluster<'_> {
     }
 
     fn start_path_check(&mut self, node: usize, number: u64) {
-        let (Check { path, listener, .. }, last) = self.daemon(node).paths[&number];
+        let (PlannedPathCheck { path, listener, .. }, last) = self.daemon(node).paths[&number];
         let outcome = self.connect(path);
-        let passes = outcome == Outcome::Works;
+        let passes = outcome == PathCheckOutcome::Works;
         let expects_refusal = matches!(
             (path.way, listener),
             (
@@ -667,10 +669,11 @@ impl Cluster<'_> {
                 Some(ListenerState::OnlyAtVip | ListenerState::Missing)
             )
         );
-        let is_expected = expects_refusal && outcome == Outcome::Fails(FailureKind::Refused);
+        let is_expected =
+            expects_refusal && outcome == PathCheckOutcome::Fails(FailureKind::Refused);
         let duration = match last {
             _ if passes || is_expected => LATENCY * 2,
-            Some(Outcome::Fails(_)) => NEXT_FAILURE_TIME,
+            Some(PathCheckOutcome::Fails(_)) => NEXT_FAILURE_TIME,
             _ => FIRST_FAILURE_TIME,
         };
         self.end_run_after(duration, node, Probe::Path(number), passes);
@@ -678,9 +681,9 @@ impl Cluster<'_> {
 
     /// A path check passes if its first or its last attempt does. Only changes are reported.
     fn end_path_check(&mut self, node: usize, number: u64, run: Run) {
-        let (Check { path, interval, .. }, last) = self.daemon(node).paths[&number];
+        let (PlannedPathCheck { path, interval, .. }, last) = self.daemon(node).paths[&number];
         let outcome = if run.passes {
-            Outcome::Works
+            PathCheckOutcome::Works
         } else {
             self.connect(path)
         };
@@ -698,14 +701,14 @@ impl Cluster<'_> {
     }
 
     /// The result of one attempt of a path check.
-    fn connect(&self, path: Path) -> Outcome {
+    fn connect(&self, path: PathToCheck) -> PathCheckOutcome {
         let port = port_index(path.address.port());
         let (node, is_at_vip) = match path.way {
             Way::Node { member, .. } => (Some(member.0 as usize), false),
             _ => (self.facts.holders[address_index(path.address.ip())], true),
         };
         let Some(node) = node else {
-            return Outcome::Fails(FailureKind::Timeout);
+            return PathCheckOutcome::Fails(FailureKind::Timeout);
         };
         let has = |condition| self.facts.has(node, condition);
         let is_admitted = match self.setup.firewall {
@@ -716,14 +719,14 @@ impl Cluster<'_> {
         let is_closed =
             has(Condition::Closed(port)) || is_at_vip && has(Condition::ClosedAtVip(port));
         if !is_admitted || is_closed || has(Condition::PoweredOff) {
-            Outcome::Fails(FailureKind::Timeout)
+            PathCheckOutcome::Fails(FailureKind::Timeout)
         } else if !self.listens(node, port) || !is_at_vip && self.setup.ports[port].is_only_at_vip()
         {
-            Outcome::Fails(FailureKind::Refused)
+            PathCheckOutcome::Fails(FailureKind::Refused)
         } else if has(Condition::Full(port)) {
-            Outcome::Fails(FailureKind::Timeout)
+            PathCheckOutcome::Fails(FailureKind::Timeout)
         } else {
-            Outcome::Works
+            PathCheckOutcome::Works
         }
     }
 
@@ -847,7 +850,7 @@ impl Cluster<'_> {
             daemon.served.clone_from(&served);
             daemon.clients_due_at = now + seconds(4);
             let total = now.since(START).as_millis() as u64;
-            let input = Input::Clients(Clients {
+            let input = Input::Clients(ClientActivity {
                 total,
                 served,
                 last_served,

@@ -87,7 +87,7 @@ impl TestNode {
     fn drain(&mut self, target: OverrideTarget) {
         let entry = Override {
             value: OverrideValue::State(AdminState::Drain),
-            stamp: Stamp {
+            stamp: OverrideStamp {
                 milliseconds: 7,
                 writer: MemberId(2),
             },

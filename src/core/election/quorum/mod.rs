@@ -27,10 +27,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::voters::{ChangeError, KnownLists};
+pub use self::voters::{KnownVoterLists, VoterChangeError};
 
-use self::voters::OwnLists;
-use self::votes::{Vote, Votes};
+use self::voters::OwnVoterLists;
+use self::votes::{AddressVotes, Vote};
 use crate::members::Members;
 use crate::model::timing::{Timing, vote_validity_for_holder};
 use crate::model::{
@@ -56,14 +56,14 @@ pub(crate) const NO_TERM: u32 = u32::MAX;
 #[derive(Debug, Clone)]
 pub struct Quorum {
     me: MemberId,
-    lists: OwnLists,
+    lists: OwnVoterLists,
     grant_time: Duration,
     /// The time between two vote requests while a majority answers them.
     request_interval: Duration,
     /// This node grants no vote before this time, because promises that it made before a restart
     /// may still be valid (R14 of `PROTOCOL.md`).
     grants_from: Time,
-    addresses: BTreeMap<IpAddr, Votes>,
+    addresses: BTreeMap<IpAddr, AddressVotes>,
     /// The addresses that a reload has taken from their VIPs, and that the kernel may still have.
     /// This node keeps requesting their votes until they are gone (R23 of `PROTOCOL.md`).
     retired: BTreeSet<IpAddr>,
@@ -85,7 +85,7 @@ pub struct Quorum {
 
 /// Why this node needs the votes for a VIP.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Intent {
+pub(crate) enum VoteIntent {
     /// This node needs no votes for the VIP.
     #[default]
     None,
@@ -100,7 +100,7 @@ impl Quorum {
         let grant_time = timing.vote_validity();
         Self {
             me,
-            lists: OwnLists::new(voters),
+            lists: OwnVoterLists::new(voters),
             grant_time,
             request_interval: timing.interval.min(grant_time / 5),
             grants_from: now + grant_time,
@@ -158,9 +158,10 @@ impl Quorum {
         // note it here, and ignore the grants that are still on their way.
         let since = self.next_request_timestamp(now);
         for votes in self.addresses.values_mut() {
-            votes.record_former_list(&self.lists.current, since);
+            votes.record_replaced_voter_list(&self.lists.current, since);
         }
-        self.lists.replace(new, now + self.grant_time, now);
+        self.lists
+            .switch_to_new_list(new, now + self.grant_time, now);
         self.requested_at = None;
     }
 
@@ -168,7 +169,7 @@ impl Quorum {
     /// removed from its VIP. The node keeps those votes until a new guard has removed the address
     /// from the kernel (R23 of `PROTOCOL.md`). `vips` has the VIP of each configured address.
     pub(crate) fn retire_removed_addresses(&mut self, vips: &BTreeMap<IpAddr, VipId>) {
-        let has_left = |(address, votes): &(&IpAddr, &Votes)| {
+        let has_left = |(address, votes): &(&IpAddr, &AddressVotes)| {
             let requested = votes.requested_vip_and_term();
             requested.is_some_and(|(vip, _)| vips.get(address) != Some(&vip))
         };
@@ -178,7 +179,7 @@ impl Quorum {
 
     /// Gives back the votes for the addresses that a reload has taken from their VIPs. Call this
     /// when a new guard has removed them from the kernel (R23 of `PROTOCOL.md`).
-    pub(crate) fn give_back_retired_votes(&mut self) {
+    pub(crate) fn give_back_votes_of_removed_addresses(&mut self) {
         for address in std::mem::take(&mut self.retired) {
             self.give_back_votes(address);
         }
@@ -232,7 +233,7 @@ impl Quorum {
 
     /// The lists of voters of this node and of the responsive members. They decide whether a reload
     /// may change this node's list now (R21 of `PROTOCOL.md`).
-    pub fn known_voter_lists(&self, members: &Members, now: Time) -> KnownLists {
+    pub fn known_voter_lists(&self, members: &Members, now: Time) -> KnownVoterLists {
         let own = self.voters().clone();
         let others = members.responsive(now);
         let others = others.map(|(id, member)| (id, member.voters().clone()));
@@ -240,7 +241,7 @@ impl Quorum {
             .iter()
             .filter(|(_, member)| !member.advertisement().can_vote);
         let own_start = (now < self.grants_from).then_some(self.me);
-        KnownLists {
+        KnownVoterLists {
             starting: starting.map(|(id, _)| id).chain(own_start).collect(),
             by_node: others.chain([(self.me, own.clone())]).collect(),
             own,
@@ -292,8 +293,8 @@ impl Quorum {
                 votes.end_unused_promise(from, incarnation, requested_at);
             }
         }
-        let is_listed =
-            self.voters().contains(from) && self.voters().is_compatible(&request.voters);
+        let is_listed = self.voters().contains(from)
+            && self.voters().differs_by_at_most_one_node(&request.voters);
         if now < self.grants_from || !is_listed {
             return None;
         }
@@ -363,7 +364,7 @@ impl Quorum {
     pub(crate) fn set_vote_intent(
         &mut self,
         addresses: &[IpAddr],
-        intent: Intent,
+        intent: VoteIntent,
         hold: (VipId, u32),
         now: Time,
     ) {
@@ -375,8 +376,8 @@ impl Quorum {
             let votes = self.addresses.entry(*address).or_default();
             let is_new = votes.requested_vip_and_term() != Some(hold);
             match (votes.set_intent(intent, hold, since), intent) {
-                (Intent::Acquire, Intent::None) => self.give_back_votes(*address),
-                (_, Intent::Acquire | Intent::Hold) if is_new => {
+                (VoteIntent::Acquire, VoteIntent::None) => self.give_back_votes(*address),
+                (_, VoteIntent::Acquire | VoteIntent::Hold) if is_new => {
                     self.requested_at = None;
                     self.attempts = 0;
                     self.urgent_until = now + self.grant_time * 2;
@@ -495,7 +496,7 @@ impl Quorum {
             .all(|votes| votes.granted_until(self.voters()) >= end)
     }
 
-    fn requested_votes(&self) -> impl Iterator<Item = &Votes> {
+    fn requested_votes(&self) -> impl Iterator<Item = &AddressVotes> {
         self.addresses
             .values()
             .filter(|votes| votes.requested_vip_and_term().is_some())
@@ -514,8 +515,8 @@ impl Quorum {
 #[serde(default)]
 pub(crate) struct SavedVotes {
     grants_from: Time,
-    lists: OwnLists,
-    addresses: BTreeMap<IpAddr, Votes>,
+    lists: OwnVoterLists,
+    addresses: BTreeMap<IpAddr, AddressVotes>,
 }
 
 #[cfg(test)]

@@ -84,7 +84,7 @@ fn request_votes(node: &mut Quorum, voters: &mut [&mut Quorum], now: Time) {
 fn the_grants_of_a_majority_allow_a_hold_until_they_expire() {
     let mut one = node(1, 3);
     let mut two = node(2, 3);
-    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Acquire, (VIP, 1), at(0));
     request_votes(&mut one, &mut [], at(0));
     assert!(!has_majority(&one, at(0)), "only its own vote");
     request_votes(&mut one, &mut [&mut two], at(20));
@@ -135,7 +135,7 @@ fn a_started_node_grants_nothing_while_its_earlier_promises_may_be_valid() {
     assert!(grants(&mut voter, 1, 1, at(500)));
 
     let mut alone = Quorum::new(MemberId(1), list([1]), TIMING, at(0));
-    alone.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(10));
+    alone.set_vote_intent(&[ADDRESS], VoteIntent::Acquire, (VIP, 1), at(10));
     request_votes(&mut alone, &mut [], at(10));
     assert!(
         !has_majority(&alone, at(10)),
@@ -147,12 +147,12 @@ fn a_started_node_grants_nothing_while_its_earlier_promises_may_be_valid() {
 fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
     let mut one = node(1, 3);
     let mut voter = node(3, 3);
-    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Acquire, (VIP, 1), at(0));
     let request = next_request(&mut one, at(0));
     let late_grant = voter
         .answer_vote_request(MemberId(1), incarnation(1), &request, at(0))
         .expect("the VIP is free");
-    one.set_vote_intent(&[ADDRESS], Intent::None, (VIP, 1), at(10));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::None, (VIP, 1), at(10));
     let request = next_request(&mut one, at(10));
     assert_eq!(
         (&request.unused[..], &request.addresses[..]),
@@ -165,7 +165,7 @@ fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
     );
     assert!(grants(&mut voter, 2, 1, at(10)), "the VIP is free again");
 
-    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(20));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Acquire, (VIP, 1), at(20));
     one.take_due_vote_request(at(20), false);
     one.record_grant(MemberId(3), &late_grant, at(20));
     assert!(!has_majority(&one, at(20)));
@@ -175,11 +175,11 @@ fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
 fn a_late_request_that_gives_a_grant_back_does_not_end_a_newer_promise() {
     let mut one = node(1, 3);
     let mut voter = node(3, 3);
-    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Acquire, (VIP, 1), at(0));
     one.take_due_vote_request(at(0), false);
-    one.set_vote_intent(&[ADDRESS], Intent::None, (VIP, 1), at(10));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::None, (VIP, 1), at(10));
     let giving_back = next_request(&mut one, at(10));
-    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(20));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Acquire, (VIP, 1), at(20));
     let newer = next_request(&mut one, at(20));
     assert!(
         voter
@@ -197,9 +197,9 @@ fn a_late_request_that_gives_a_grant_back_does_not_end_a_newer_promise() {
 #[test]
 fn grants_are_not_given_back_after_a_hold() {
     let mut one = node(1, 3);
-    one.set_vote_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Hold, (VIP, 1), at(0));
     one.take_due_vote_request(at(0), false);
-    one.set_vote_intent(&[ADDRESS], Intent::None, (VIP, 1), at(10));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::None, (VIP, 1), at(10));
     assert_eq!(
         one.request_due_at(at(10)),
         None,
@@ -209,7 +209,7 @@ fn grants_are_not_given_back_after_a_hold() {
 
 /// Whether a node gets a majority from its own vote and those of `voters`.
 fn is_elected(mut node: Quorum, voters: &mut [&mut Quorum], now: Time) -> bool {
-    node.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), now);
+    node.set_vote_intent(&[ADDRESS], VoteIntent::Acquire, (VIP, 1), now);
     request_votes(&mut node, voters, now);
     has_majority(&node, now)
 }
@@ -248,7 +248,7 @@ fn a_former_list_needs_a_majority_for_one_grant_time() {
 #[test]
 fn a_holder_keeps_its_grants_through_a_change_of_its_list_also_in_a_new_daemon() {
     let mut one = node(1, 3);
-    one.set_vote_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Hold, (VIP, 1), at(0));
     request_votes(&mut one, &mut [&mut node(2, 3), &mut node(3, 3)], at(0));
     let mut new_daemon = node(1, 4);
     new_daemon.restore(one.save(), at(10));
@@ -268,7 +268,7 @@ fn the_list_changes_by_one_node_when_a_majority_has_the_present_list_or_the_new_
     // `new` that of the list to which node 1 changes.
     let change = |others: &[u64], new: u64| {
         let lists = [4].iter().chain(others).map(|last| list(1..=*last));
-        let known = KnownLists {
+        let known = KnownVoterLists {
             own: list(1..=4),
             starting: BTreeSet::new(),
             by_node: (1..).map(MemberId).zip(lists).collect(),
@@ -278,21 +278,24 @@ fn the_list_changes_by_one_node_when_a_majority_has_the_present_list_or_the_new_
     assert_eq!(change(&[4, 4, 4, 5], 5), Ok(()));
     assert_eq!(
         change(&[4, 4, 4], 5),
-        Err(ChangeError::NewVoterAbsent(MemberId(5)))
+        Err(VoterChangeError::NewVoterAbsent(MemberId(5)))
     );
     assert_eq!(change(&[5, 5, 5], 5), Ok(()), "a node follows the majority");
     assert_eq!(change(&[3, 3], 3), Ok(()), "a change can be undone");
     assert_eq!(change(&[], 4), Ok(()), "the list stays");
-    assert_eq!(change(&[4, 4, 4], 6), Err(ChangeError::TooLarge));
+    assert_eq!(change(&[4, 4, 4], 6), Err(VoterChangeError::TooLarge));
     let lagging = vec![MemberId(3), MemberId(4)];
-    assert_eq!(change(&[4, 3], 5), Err(ChangeError::Unfinished { lagging }));
+    assert_eq!(
+        change(&[4, 3], 5),
+        Err(VoterChangeError::Unfinished { lagging })
+    );
 }
 
 #[test]
 fn a_member_has_one_vote_however_often_it_grants() {
     let mut one = node(1, 5);
     let mut two = node(2, 5);
-    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Acquire, (VIP, 1), at(0));
     for n in 0..5 {
         request_votes(&mut one, &mut [&mut two], at(20 * n));
     }
@@ -303,7 +306,7 @@ fn a_member_has_one_vote_however_often_it_grants() {
 #[test]
 fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answered() {
     let mut one = node(1, 3);
-    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Acquire, (VIP, 1), at(0));
     assert_eq!(one.request_due_at(at(0)), Some(at(0)));
     for (requested, due) in [(0, 2), (2, 6), (6, 14), (14, 30), (30, 50)] {
         request_votes(&mut one, &mut [], at(requested));
@@ -312,7 +315,7 @@ fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answer
 
     let mut one = node(1, 3);
     let mut two = node(2, 3);
-    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Acquire, (VIP, 1), at(0));
     request_votes(&mut one, &mut [], at(0));
     request_votes(&mut one, &mut [&mut two], at(20));
     assert_eq!(
@@ -343,7 +346,7 @@ fn a_request_joins_an_advertisement_unless_the_last_request_was_sent_just_before
         None,
         "it needs no votes"
     );
-    one.set_vote_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Hold, (VIP, 1), at(0));
     request_votes(&mut one, &mut [&mut two], at(0));
     assert_eq!(one.take_due_vote_request(at(49), true), None);
     assert_eq!(
@@ -361,7 +364,7 @@ fn a_request_joins_an_advertisement_unless_the_last_request_was_sent_just_before
 #[test]
 fn a_grant_with_an_impossible_time_does_not_count() {
     let mut one = node(1, 3);
-    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Acquire, (VIP, 1), at(0));
     let grant = |requested_at: Time| Grant {
         requested_at: requested_at.as_nanos(),
         valid_for: Duration::from_secs(1000),
@@ -383,10 +386,10 @@ fn a_grant_with_an_impossible_time_does_not_count() {
 fn a_grant_for_an_ended_term_does_not_count_for_a_request_of_the_same_moment() {
     let mut one = node(1, 3);
     let mut voter = node(3, 3);
-    one.set_vote_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Hold, (VIP, 1), at(0));
     let old = next_request(&mut one, at(0));
     one.record_resignation(MemberId(1), VIP, 1);
-    one.set_vote_intent(&[ADDRESS], Intent::Acquire, (VIP, 2), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Acquire, (VIP, 2), at(0));
     let new = next_request(&mut one, at(0));
     for (request, counts) in [(old, false), (new, true)] {
         let grant = voter
@@ -409,17 +412,17 @@ fn the_resignation_of_another_vip_ends_no_promise() {
 fn an_address_that_has_left_its_vip_is_requested_until_its_votes_are_returned() {
     let mut one = node(1, 3);
     let mut two = node(2, 3);
-    one.set_vote_intent(&[ADDRESS], Intent::Hold, (VIP, 1), at(0));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::Hold, (VIP, 1), at(0));
     request_votes(&mut one, &mut [&mut two], at(0));
     one.retire_removed_addresses(&[(ADDRESS, VipId(2))].into());
-    one.set_vote_intent(&[ADDRESS], Intent::None, (VipId(2), 0), at(1));
+    one.set_vote_intent(&[ADDRESS], VoteIntent::None, (VipId(2), 0), at(1));
     request_votes(&mut one, &mut [&mut two], at(400));
     assert!(
         !has_majority(&one, at(400)),
         "its new VIP can't use these votes"
     );
     assert!(!grants(&mut two, 3, 1, at(600)));
-    one.give_back_retired_votes();
+    one.give_back_votes_of_removed_addresses();
     request_votes(&mut one, &mut [&mut two], at(600));
     assert!(grants(&mut two, 3, 1, at(600)));
 }
@@ -431,9 +434,9 @@ fn a_member_that_requests_ever_new_addresses_fills_no_memory() {
     for batch in 0..20 {
         let numbers = batch * 1000..(batch + 1) * 1000;
         let addresses: Vec<IpAddr> = numbers.map(|n: u32| n.to_be_bytes().into()).collect();
-        one.set_vote_intent(&addresses, Intent::Acquire, (VIP, 1), at(0));
+        one.set_vote_intent(&addresses, VoteIntent::Acquire, (VIP, 1), at(0));
         request_votes(&mut one, &mut [&mut voter], at(0));
-        one.set_vote_intent(&addresses, Intent::None, (VIP, 1), at(0));
+        one.set_vote_intent(&addresses, VoteIntent::None, (VIP, 1), at(0));
         assert!(voter.addresses.len() <= MAX_ADDRESSES);
     }
     assert!(grants(&mut voter, 2, 1, at(600)));

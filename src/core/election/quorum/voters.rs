@@ -15,7 +15,7 @@ use crate::model::{MemberId, Time, Voters};
 impl Voters {
     /// Whether two lists of voters differ by one node at most. Only then do their nodes vote for
     /// each other (R19 of `PROTOCOL.md`).
-    pub fn is_compatible(&self, other: &Self) -> bool {
+    pub fn differs_by_at_most_one_node(&self, other: &Self) -> bool {
         let count_missing =
             |from: &Self, of: &Self| of.ids().iter().filter(|id| !from.contains(**id)).count();
         self == other || count_missing(self, other) + count_missing(other, self) <= 1
@@ -39,7 +39,9 @@ impl Voters {
         &self,
         nodes: impl Iterator<Item = (MemberId, &'a Self)>,
     ) -> usize {
-        let votes: Vec<_> = nodes.filter(|(_, list)| self.is_compatible(list)).collect();
+        let votes: Vec<_> = nodes
+            .filter(|(_, list)| self.differs_by_at_most_one_node(list))
+            .collect();
         let has_majority = |list: &Self| list.is_majority(votes.iter().map(|(id, _)| *id));
         let counted = votes
             .iter()
@@ -66,14 +68,14 @@ impl Voters {
 /// This node's list of voters, and the lists that it has had a short time ago.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct OwnLists {
+pub(super) struct OwnVoterLists {
     pub(super) current: Voters,
     /// The lists of voters that reloads have replaced, each with the time until which a holder can
     /// still have votes that were given under it.
     former: Vec<(Voters, Time)>,
 }
 
-impl OwnLists {
+impl OwnVoterLists {
     pub(super) fn new(current: Voters) -> Self {
         Self {
             current,
@@ -83,7 +85,7 @@ impl OwnLists {
 
     /// Switches to a new list of voters, and remembers the old one until `grants_end`, when all
     /// grants under it have expired.
-    pub(super) fn replace(&mut self, new: Voters, grants_end: Time, now: Time) {
+    pub(super) fn switch_to_new_list(&mut self, new: Voters, grants_end: Time, now: Time) {
         let old = std::mem::replace(&mut self.current, new);
         self.former.retain(|(_, until)| now < *until);
         self.former.push((old, grants_end));
@@ -103,7 +105,7 @@ impl OwnLists {
 /// reload may change the node's list.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct KnownLists {
+pub struct KnownVoterLists {
     pub(super) own: Voters,
     /// The configured list of voters of each running node, including this one.
     pub(super) by_node: BTreeMap<MemberId, Voters>,
@@ -113,7 +115,7 @@ pub struct KnownLists {
 
 /// Why a running node can't change its list of voters (R21 of `PROTOCOL.md`).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ChangeError {
+pub enum VoterChangeError {
     /// The old and the new list of voters differ by more than one node.
     TooLarge,
     /// The previous change of the list has not reached a majority of the voters yet.
@@ -132,7 +134,7 @@ pub enum ChangeError {
     },
 }
 
-impl KnownLists {
+impl KnownVoterLists {
     /// Whether `node` is this node or a responsive member, regardless of its list of voters.
     pub fn is_running(&self, node: MemberId) -> bool {
         self.by_node.contains_key(&node)
@@ -140,12 +142,12 @@ impl KnownLists {
 
     /// Checks that a reload or an upgrade may change this node's list of voters to `new` (R21 of
     /// `PROTOCOL.md`).
-    pub fn check_change(&self, new: &Voters) -> Result<(), ChangeError> {
+    pub fn check_change(&self, new: &Voters) -> Result<(), VoterChangeError> {
         if *new == self.own {
             return Ok(());
         }
-        if !self.own.is_compatible(new) {
-            return Err(ChangeError::TooLarge);
+        if !self.own.differs_by_at_most_one_node(new) {
+            return Err(VoterChangeError::TooLarge);
         }
         // A voter that already has the new list counts, too. Otherwise the last nodes to reload
         // would find no majority for the old list, and could never follow.
@@ -156,7 +158,7 @@ impl KnownLists {
         let (up_to_date, lagging): (Vec<_>, Vec<_>) =
             self.own.ids().iter().copied().partition(is_up_to_date);
         if up_to_date.len() < self.own.majority_size() {
-            return Err(ChangeError::Unfinished { lagging });
+            return Err(VoterChangeError::Unfinished { lagging });
         }
         // A node that has missed a change may always follow the majority.
         let has_new_list = |id: &MemberId| self.by_node.get(id) == Some(new);
@@ -166,9 +168,9 @@ impl KnownLists {
         let votes = |id: &MemberId| is_up_to_date(id) && !self.starting.contains(id);
         let (voting, absent): (Vec<_>, Vec<_>) = new.ids().iter().copied().partition(votes);
         if let Some(added) = absent.iter().find(|id| !self.own.contains(**id)) {
-            Err(ChangeError::NewVoterAbsent(*added))
+            Err(VoterChangeError::NewVoterAbsent(*added))
         } else if voting.len() < new.majority_size() {
-            Err(ChangeError::NoMajority { absent })
+            Err(VoterChangeError::NoMajority { absent })
         } else {
             Ok(())
         }

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Intent;
+use super::VoteIntent;
 use crate::model::{Incarnation, MemberId, Time, VipId, Voters};
 
 /// The votes for one address: this node's promise as a voter, and its request and grants as a
 /// candidate.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Votes {
+pub(super) struct AddressVotes {
     promise: Option<Promise>,
     request: Option<OwnRequest>,
     /// The latest vote of each member. A restarted member still has one vote.
@@ -43,7 +43,7 @@ struct Promise {
 #[serde(default)]
 struct OwnRequest {
     since: Time,
-    intent: Intent,
+    intent: VoteIntent,
     hold: (VipId, u32),
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Vote {
     pub(super) other_lists: Vec<Voters>,
 }
 
-impl Votes {
+impl AddressVotes {
     /// Gives this node's vote for the address to node `to` until `until`, or renews it. Returns
     /// `false` if the vote is still promised to another node, or to an earlier daemon of that node.
     pub(super) fn try_promise(
@@ -125,9 +125,16 @@ impl Votes {
 
     /// Sets whether and why this node requests the votes for the address. Returns the previous
     /// intent.
-    pub(super) fn set_intent(&mut self, intent: Intent, hold: (VipId, u32), now: Time) -> Intent {
-        let before = self.request.map_or(Intent::None, |request| request.intent);
-        if intent == Intent::None {
+    pub(super) fn set_intent(
+        &mut self,
+        intent: VoteIntent,
+        hold: (VipId, u32),
+        now: Time,
+    ) -> VoteIntent {
+        let before = self
+            .request
+            .map_or(VoteIntent::None, |request| request.intent);
+        if intent == VoteIntent::None {
             self.clear_request_and_grants();
         } else {
             let since = self.request.map_or(now, |request| request.since);
@@ -171,7 +178,7 @@ impl Votes {
     /// Records that a reload has replaced this node's list of voters `list`. The votes so far count
     /// only together with a majority of that list, and votes for requests before `since` are
     /// ignored.
-    pub(super) fn record_former_list(&mut self, list: &Voters, since: Time) {
+    pub(super) fn record_replaced_voter_list(&mut self, list: &Voters, since: Time) {
         for vote in self.received.values_mut() {
             vote.other_lists.push(list.clone());
         }

@@ -7,8 +7,8 @@ use crate::observe::snapshot::VipFacts;
 use crate::setup::{Node, example};
 use chinthe_core::{
     Advertisement, CheckFailure, CommandFailure, Incarnation, Input, LastLines, LastSeen,
-    LinkState, Mac, Message, Override, OverrideTarget, OverrideValue, ResolvedAddress, Stamp, Time,
-    VipAdvertisement, ideal_guard_reply,
+    LinkState, Mac, Message, Override, OverrideStamp, OverrideTarget, OverrideValue,
+    ResolvedAddress, Time, VipAdvertisement, ideal_guard_reply,
 };
 use chinthe_report::status::{self, Outage, ProblemText, Status};
 use chinthe_report::telemetry::{Metrics, VERSION};
@@ -237,7 +237,7 @@ impl Pair {
     }
 
     fn set_override(&mut self, target: OverrideTarget, value: OverrideValue) {
-        let stamp: Stamp = self.own.core.overrides().next_stamp(0, member_id("ha1"));
+        let stamp: OverrideStamp = self.own.core.overrides().next_stamp(0, member_id("ha1"));
         let entry = Override {
             value,
             stamp,
@@ -1040,7 +1040,7 @@ fn a_port_is_closed_only_if_all_nodes_that_check_it_say_so() {
     let config = &pair.own.node.config;
     let outage = |problems: &[(&str, &Problem)]| {
         let mut status = status.clone();
-        crate::observe::outages::set_outages(&mut status, config, problems);
+        crate::observe::outages::add_outages_to_status(&mut status, config, problems);
         status.services[0].outage
     };
     for (error, expected) in [
@@ -1152,7 +1152,7 @@ fn an_outage_counts_each_vip_of_the_service_and_no_other_vip_node_or_service() {
             }],
             ..Status::default()
         };
-        crate::observe::outages::set_outages(&mut status, &config, problems);
+        crate::observe::outages::add_outages_to_status(&mut status, &config, problems);
         status.services[0].outage
     };
     let problems = |service: &str| {

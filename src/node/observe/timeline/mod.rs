@@ -13,7 +13,7 @@ use jiff::{SignedDuration, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-use self::replica::{Peer, Replica};
+use self::replica::{EventLogReplica, EventSyncPeer};
 use crate::cluster::clock_offsets::STEP;
 use crate::cluster::gossip_keys;
 use chinthe_peers::gossip::{Directory, EventSender};
@@ -39,11 +39,11 @@ const QUEUE_MESSAGES: usize = 256;
 pub(crate) struct Timeline {
     pub(crate) log: EventLog,
     inherited: Option<oneshot::Sender<String>>,
-    peers: watch::Sender<Vec<Peer>>,
-    messages: mpsc::Sender<Received>,
+    peers: watch::Sender<Vec<EventSyncPeer>>,
+    messages: mpsc::Sender<ReceivedTimelineMessage>,
 }
 
-struct Received {
+struct ReceivedTimelineMessage {
     from: SocketAddr,
     message: Vec<u8>,
     /// How far the sender's wall clock is ahead of this node's.
@@ -66,8 +66,8 @@ impl Timeline {
         let (peers, watched_peers) = watch::channel(Vec::new());
         // With 48 bits, the number is exact in each reader of JSON.
         let run = u64::from_le_bytes(random()) >> 16;
-        let mut task = Task {
-            replica: Replica::new(node, run, log.clone()),
+        let mut task = TimelineTask {
+            replica: EventLogReplica::new(node, run, log.clone()),
             own,
             sender,
             peers: watched_peers,
@@ -99,7 +99,7 @@ impl Timeline {
     pub(crate) fn set_peers(&self, directory: &Directory) {
         let running = directory.members.values().filter(|entry| !entry.has_left());
         let peers = running.filter_map(|entry| {
-            Some(Peer {
+            Some(EventSyncPeer {
                 address: entry.address,
                 fingerprint: gossip_keys::parse_events_fingerprint(&entry.values)?,
                 is_live: entry.live,
@@ -117,7 +117,7 @@ impl Timeline {
         ahead: SignedDuration,
     ) {
         // See `QUEUE_MESSAGES`.
-        let _ = self.messages.try_send(Received {
+        let _ = self.messages.try_send(ReceivedTimelineMessage {
             from,
             message,
             ahead,
@@ -125,19 +125,19 @@ impl Timeline {
     }
 }
 
-struct Task {
-    replica: Replica,
+struct TimelineTask {
+    replica: EventLogReplica,
     own: log::Events,
     sender: EventSender,
-    peers: watch::Receiver<Vec<Peer>>,
+    peers: watch::Receiver<Vec<EventSyncPeer>>,
     /// The wall clock and the monotonic clock when the task last woke up.
     clocks: (Timestamp, Instant),
 }
 
-impl Task {
+impl TimelineTask {
     async fn run(
         &mut self,
-        mut messages: mpsc::Receiver<Received>,
+        mut messages: mpsc::Receiver<ReceivedTimelineMessage>,
         publish: impl Fn((String, String)),
     ) {
         let mut ticks = interval(log::Events::REFILL_INTERVAL);
@@ -162,7 +162,7 @@ impl Task {
                     if let Some(fingerprint) = self.replica.next_fingerprint_to_publish()
                         && published.replace(fingerprint) != Some(fingerprint)
                     {
-                        publish(gossip_keys::events_fingerprint_value(fingerprint));
+                        publish(gossip_keys::events_fingerprint_gossip_value(fingerprint));
                     }
                 }
             }
@@ -199,9 +199,9 @@ impl Task {
         }
     }
 
-    fn handle_peer_message(&mut self, received: &Received) {
+    fn handle_peer_message(&mut self, received: &ReceivedTimelineMessage) {
         self.compensate_clock_step();
-        let Received {
+        let ReceivedTimelineMessage {
             from,
             message,
             ahead,
@@ -258,7 +258,7 @@ impl Task {
 
 /// Sends a stopping node's last events to the other members, because these events explain why its
 /// VIPs have moved.
-impl Drop for Task {
+impl Drop for TimelineTask {
     fn drop(&mut self) {
         self.store_queued_events();
         while self.replica.has_events_to_push() {

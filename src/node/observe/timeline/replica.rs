@@ -32,17 +32,17 @@ const MAX_EVENT_LENGTH: usize = 4000;
 /// The maximum length of a text field in an event, in characters. A longer text is truncated.
 const MAX_TEXT_LENGTH: usize = 400;
 
-type Document = Map<String, Value>;
+type EventDocument = Map<String, Value>;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Message {
+enum EventSyncMessage {
     /// New events that have happened on the sender, which it sends to all members without a
     /// request.
-    Push(Vec<Document>),
+    Push(Vec<EventDocument>),
     Request(VersionVector),
     Reply {
-        events: Vec<Document>,
+        events: Vec<EventDocument>,
         /// The hash of the sender's version vector, which identifies the set of events that it has.
         fingerprint: u64,
         has_more: bool,
@@ -51,7 +51,7 @@ enum Message {
 
 /// Another member with which this node exchanges events. Members of version 0.6.0 don't take part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Peer {
+pub(crate) struct EventSyncPeer {
     pub(crate) address: SocketAddr,
     /// The hash that the member has published by gossip to identify the set of events that it has.
     pub(crate) fingerprint: u64,
@@ -59,7 +59,7 @@ pub(crate) struct Peer {
     pub(crate) is_live: bool,
 }
 
-pub(super) struct Replica {
+pub(super) struct EventLogReplica {
     node: String,
     run: u64,
     /// The sequence number of the last event that this daemon has created since its start.
@@ -79,7 +79,7 @@ pub(super) struct Replica {
     last_fingerprint: Option<u64>,
 }
 
-impl Replica {
+impl EventLogReplica {
     pub(super) fn new(node: String, run: u64, log: EventLog) -> Self {
         Self {
             node,
@@ -149,7 +149,7 @@ impl Replica {
             Some((_, sequence)) if has_more => sequence,
             _ => self.sequence,
         };
-        encode(&Message::Push(
+        encode(&EventSyncMessage::Push(
             records.iter().map(Record::document).collect(),
         ))
     }
@@ -159,7 +159,7 @@ impl Replica {
     /// such peer.
     pub(super) fn next_catch_up_request(
         &mut self,
-        peers: &[Peer],
+        peers: &[EventSyncPeer],
         random: usize,
     ) -> Option<(SocketAddr, Vec<u8>)> {
         self.has_requested = false;
@@ -175,12 +175,12 @@ impl Replica {
             candidates.retain(|peer| peer.is_live);
         }
         let peer = candidates.get(random.checked_rem(candidates.len())?)?;
-        Some((peer.address, self.encode_request()))
+        Some((peer.address, self.encode_catch_up_request()))
     }
 
-    fn encode_request(&mut self) -> Vec<u8> {
+    fn encode_catch_up_request(&mut self) -> Vec<u8> {
         self.has_requested = true;
-        encode(&Message::Request(self.log.versions()))
+        encode(&EventSyncMessage::Request(self.log.versions()))
     }
 
     /// Handles a peer's message: stores the events in it, or answers a request. `ahead` is how far
@@ -193,28 +193,28 @@ impl Replica {
         now: Timestamp,
     ) -> Option<Vec<u8>> {
         match serde_json::from_slice(message).ok()? {
-            Message::Push(events) => {
+            EventSyncMessage::Push(events) => {
                 let records = parse_peer_events(events, ahead, now);
                 let (run, first) = records.first()?.position()?;
                 let last = self.log.versions().get(&run).copied().unwrap_or(0);
                 // An earlier push is missing. The version vector can't describe a gap.
                 if first > last.saturating_add(1) {
-                    return (!self.has_requested).then(|| self.encode_request());
+                    return (!self.has_requested).then(|| self.encode_catch_up_request());
                 }
                 self.add_peer_events(records);
                 None
             }
-            Message::Request(versions) => {
+            EventSyncMessage::Request(versions) => {
                 let is_missing =
                     |run, sequence| versions.get(&run).is_none_or(|last| sequence > *last);
                 let (records, has_more) = self.log.select(is_missing, MAX_BATCH_LENGTH);
-                Some(encode(&Message::Reply {
+                Some(encode(&EventSyncMessage::Reply {
                     events: records.iter().map(Record::document).collect(),
                     fingerprint: self.fingerprint(),
                     has_more,
                 }))
             }
-            Message::Reply {
+            EventSyncMessage::Reply {
                 events,
                 fingerprint,
                 has_more,
@@ -225,7 +225,7 @@ impl Replica {
                     self.fetched.insert(from, fingerprint);
                 }
                 // Without progress, another peer has sent the same events, and continues.
-                (has_more && self.fingerprint() != before).then(|| self.encode_request())
+                (has_more && self.fingerprint() != before).then(|| self.encode_catch_up_request())
             }
         }
     }
@@ -239,14 +239,18 @@ impl Replica {
     }
 }
 
-fn encode(message: &Message) -> Vec<u8> {
+fn encode(message: &EventSyncMessage) -> Vec<u8> {
     serde_json::to_vec(message).expect("text and numbers can be written as JSON")
 }
 
 /// Parses the events from a peer, drops the invalid ones, and converts their times to this node's
 /// wall clock. `ahead` is how far the peer's clock is ahead.
-fn parse_peer_events(events: Vec<Document>, ahead: SignedDuration, now: Timestamp) -> Vec<Record> {
-    let read = |event: Document| {
+fn parse_peer_events(
+    events: Vec<EventDocument>,
+    ahead: SignedDuration,
+    now: Timestamp,
+) -> Vec<Record> {
+    let read = |event: EventDocument| {
         let fields = event.into_iter().filter_map(|(name, value)| match value {
             Value::String(text) => Some((sanitize_text(&name), sanitize_text(&text).into())),
             Value::Bool(_) | Value::Number(_) => Some((sanitize_text(&name), value)),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::clock::now;
 use crate::guard::interfaces::Interfaces;
-use crate::guard::kernel::Batch;
+use crate::guard::kernel::RtnetlinkBatch;
 use crate::guard::reporter::Reporter;
 use chinthe_core::Time;
 use chinthe_core::guard::{GuardedVip, Report, record_and_count_recent};
@@ -20,7 +20,7 @@ const MAX_REMOVALS: usize = 3;
 const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// Finds and removes VIP addresses that other programs have added on this machine.
-pub(crate) struct ForeignAddresses {
+pub(crate) struct ForeignVipAddressRemover {
     reporter: Reporter,
     /// When the guard next searches for VIP addresses that other programs have added.
     pub(crate) check_at: Option<Time>,
@@ -28,7 +28,7 @@ pub(crate) struct ForeignAddresses {
     additions: Vec<Vec<Time>>,
 }
 
-impl ForeignAddresses {
+impl ForeignVipAddressRemover {
     pub(crate) fn new(reporter: Reporter, vips: usize) -> Self {
         Self {
             reporter,
@@ -63,7 +63,7 @@ impl ForeignAddresses {
         for address in all.iter().filter(|address| !address.is_lease) {
             // Skip a VIP whose address owner (priority 255) is this node: the address is its own.
             let Some(vip) = interfaces
-                .vip_with(address.ip)
+                .vip_with_address(address.ip)
                 .filter(|vip| !vips[*vip].config.is_owner)
             else {
                 continue;
@@ -85,8 +85,8 @@ impl ForeignAddresses {
                     self.check_at.get_or_insert(now() + REMOVAL_PERIOD);
                     false
                 } else {
-                    let mut batch = Batch::default();
-                    batch.remove_foreign(address, &all);
+                    let mut batch = RtnetlinkBatch::default();
+                    batch.remove_foreign_address(address, &all);
                     let refused = self
                         .reporter
                         .await_with_heartbeats(interfaces.kernel.apply(batch))

@@ -6,39 +6,41 @@ use tokio::task::JoinHandle;
 
 use crate::clock::now;
 use crate::guard::firewall::ring::synthetic_next_hop_address;
-use crate::guard::interfaces::{Interfaces, Update};
+use crate::guard::interfaces::{InterfaceChange, Interfaces};
 use crate::guard::kernel::tunnel::{self, ANCHOR};
-use crate::guard::kernel::{ANY_ROUTE, Batch, LOOPBACK, Refusals, Routes};
+use crate::guard::kernel::{ANY_ROUTE, ErrorsByAddress, LOOPBACK, RtnetlinkBatch, VipRoutes};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::{KernelError, Reporter};
 use crate::netlink::requests::await_optional_task;
 use chinthe_config::Route;
 use chinthe_core::Mac;
-use chinthe_core::guard::{Guard, GuardEvent, InterfaceIndex, Part, Report, VipIndex};
+use chinthe_core::guard::{
+    Guard, GuardEvent, InterfaceIndex, OptionalKernelFeature, Report, VipIndex,
+};
 
 /// Adds, renews and removes the VIPs' addresses in the kernel, and passes the results to the
 /// guard's state machine. Each address is a *lease*: the kernel removes it unless it is renewed.
-pub(crate) struct Leases {
+pub(crate) struct AddressLeases {
     reporter: Reporter,
     /// The addresses and the next hop that are installed for each VIP, in the order of the guard's
     /// VIPs.
-    vips: Vec<Lease>,
+    vips: Vec<AddressLease>,
     /// Addresses that the previous guard had on another interface, or for a VIP that a reload has
     /// removed. This guard removes them.
     former_addresses: Vec<IpAddr>,
-    routes: Routes,
+    routes: VipRoutes,
     /// The error with which the kernel has refused a VIP's route at the last renewal of the
     /// addresses.
     refused_route: Option<String>,
     /// The task that renews the lifetimes of the VIPs' addresses, while the kernel has not finished
     /// it.
-    renewal: Option<JoinHandle<Refusals>>,
+    renewal: Option<JoinHandle<ErrorsByAddress>>,
 }
 
 /// The addresses and the next hop that the kernel has for one VIP, while this node holds the VIP or
 /// still serves its old connections.
 #[derive(Clone, Default)]
-struct Lease {
+struct AddressLease {
     /// The VIP's addresses that the guard has added to the kernel and renews. Those of an IP
     /// version for which the interface is unusable are left out.
     addresses: Vec<IpAddr>,
@@ -47,13 +49,13 @@ struct Lease {
     next: Option<Mac>,
 }
 
-impl Leases {
+impl AddressLeases {
     pub(crate) fn new(config: &GuardConfig, reporter: Reporter) -> Self {
         Self {
             reporter,
-            vips: vec![Lease::default(); config.vips.len()],
+            vips: vec![AddressLease::default(); config.vips.len()],
             former_addresses: config.former_addresses.clone(),
-            routes: Routes {
+            routes: VipRoutes {
                 configured: config.routes.clone(),
                 former: config.former_routes.clone(),
             },
@@ -115,8 +117,10 @@ impl Leases {
 
     fn report_route_refusal(&mut self, refusal: Option<String>) {
         if refusal != self.refused_route {
-            self.reporter
-                .queue_report(&Report::Rejected(Part::Routes, refusal.clone()));
+            self.reporter.queue_report(&Report::Rejected(
+                OptionalKernelFeature::Routes,
+                refusal.clone(),
+            ));
             self.refused_route = refusal;
         }
     }
@@ -127,10 +131,10 @@ impl Leases {
         vips: &[VipIndex],
         guard: &mut Guard,
         interfaces: &Interfaces,
-    ) -> Batch {
-        let mut batch = Batch::with_lease(guard.timing().address_lifetime());
+    ) -> RtnetlinkBatch {
+        let mut batch = RtnetlinkBatch::with_address_lifetime(guard.timing().address_lifetime());
         if let Some(routed) = vips.iter().find(|vip| guard.vips()[**vip].config.is_routed) {
-            tunnel::lease_placeholder_address(
+            tunnel::lease_tunnel_placeholder_address(
                 &mut batch,
                 interfaces.interface_of_vip(*routed).index(),
             );
@@ -174,7 +178,7 @@ impl Leases {
             let has_grown = addresses.len() > lease.addresses.len();
             lease.addresses = addresses;
             lease.update_next_hop(
-                vip.ring_position().next,
+                vip.place_in_packet_passing_ring().next,
                 vip.config.is_routed,
                 interface.index(),
                 &mut batch,
@@ -192,7 +196,7 @@ impl Leases {
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) {
-        let mut batch = Batch::default();
+        let mut batch = RtnetlinkBatch::default();
         for vip in vips {
             self.routes
                 .remove_vip_routes(&guard.vips()[*vip].config, false, &mut batch);
@@ -224,7 +228,7 @@ impl Leases {
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) {
-        let mut batch = Batch::default();
+        let mut batch = RtnetlinkBatch::default();
         for (vip, interface) in vips.iter().map(|vip| {
             (
                 &guard.vips()[*vip],
@@ -250,7 +254,7 @@ impl Leases {
     async fn apply_and_report(
         &self,
         action: &str,
-        batch: Batch,
+        batch: RtnetlinkBatch,
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) {
@@ -280,8 +284,8 @@ impl Leases {
             .all_addresses()
             .await
             .map_err(KernelError::for_action("read the addresses"))?;
-        let mut batch = Batch::default();
-        self.routes.remove_former(&mut batch);
+        let mut batch = RtnetlinkBatch::default();
+        self.routes.remove_routes_of_earlier_config(&mut batch);
         for vip in vips {
             let guarded = &guard.vips()[*vip];
             self.routes
@@ -328,7 +332,7 @@ impl Leases {
             }
         }
         for found in all.iter().filter(|found| found.is_lease) {
-            let vip = interfaces.vip_with(found.ip);
+            let vip = interfaces.vip_with_address(found.ip);
             if vip.is_some_and(|vip| interfaces.interface_of_vip(vip).index() == found.interface) {
                 continue;
             }
@@ -362,14 +366,14 @@ impl Leases {
     pub(crate) async fn handle_interface_update(
         &self,
         at: InterfaceIndex,
-        update: &Update,
+        update: &InterfaceChange,
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) {
         if update.former_index != interfaces.all[at].index() {
             // The name now belongs to another interface, so remove the VIPs from the former one.
             // That also succeeds if the former one is gone.
-            let mut batch = Batch::default();
+            let mut batch = RtnetlinkBatch::default();
             for vip in interfaces
                 .vips_on(at)
                 .map(|vip| &guard.vips()[vip])
@@ -405,7 +409,7 @@ impl Leases {
     }
 }
 
-impl Lease {
+impl AddressLease {
     /// Adds the changes to `batch` that install a next hop for the node `next`, and remove the next
     /// hop of the previous one. That node gets the VIP's packets of connections that this node
     /// doesn't have.
@@ -414,7 +418,7 @@ impl Lease {
         next: Option<Mac>,
         is_routed: bool,
         interface: u32,
-        batch: &mut Batch,
+        batch: &mut RtnetlinkBatch,
     ) {
         let before = std::mem::replace(&mut self.next, next).filter(|before| Some(*before) != next);
         let versions = [IpAddr::is_ipv4, IpAddr::is_ipv6];
@@ -443,7 +447,7 @@ impl Lease {
 }
 
 /// The VIPs that have an address whose change the kernel has refused.
-fn vips_with_refused_address(refused: &Refusals, guard: &Guard) -> Vec<VipIndex> {
+fn vips_with_refused_address(refused: &ErrorsByAddress, guard: &Guard) -> Vec<VipIndex> {
     let has_one = |vip: &VipIndex| {
         guard.vips()[*vip]
             .config

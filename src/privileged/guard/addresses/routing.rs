@@ -12,7 +12,9 @@ use tokio::task::JoinHandle;
 use crate::clock::now;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::kernel::source_routing;
-use crate::guard::kernel::{Batch, Kernel, Neighbour, Refusals, Tables};
+use crate::guard::kernel::{
+    ErrorsByAddress, Kernel, KernelNetworkTables, Neighbour, RtnetlinkBatch,
+};
 use crate::guard::reporter::Reporter;
 use crate::netlink::requests::await_optional_task;
 use chinthe_config::TUNNEL;
@@ -33,8 +35,8 @@ pub(crate) struct Routing {
     /// The kernel's routes or neighbours may have changed since the last read, so the next read
     /// comes early.
     is_outdated: bool,
-    running: Option<JoinHandle<io::Result<Survey>>>,
-    survey: Survey,
+    running: Option<JoinHandle<io::Result<RoutingSurvey>>>,
+    survey: RoutingSurvey,
     /// At least one read of the kernel's tables has finished.
     has_result: bool,
     /// The last read of the kernel's routing tables, or the last change of the source routing, has
@@ -43,42 +45,47 @@ pub(crate) struct Routing {
 }
 
 #[derive(Default)]
-struct Survey {
+struct RoutingSurvey {
     gateways: BTreeSet<(u32, IpAddr)>,
     neighbours: Vec<Neighbour>,
     has_rules: bool,
-    refused: Refusals,
+    refused: ErrorsByAddress,
 }
 
 impl Routing {
     pub(crate) fn new(instance: u8, reporter: Reporter) -> Self {
         Self {
             reporter,
-            table_numbers: source_routing::table_numbers(instance),
+            table_numbers: source_routing::routing_table_numbers(instance),
             read_at: Time::ZERO,
             is_outdated: true,
             running: None,
-            survey: Survey::default(),
+            survey: RoutingSurvey::default(),
             has_result: false,
             has_failed: false,
         }
     }
 
     /// Schedules an early read of the kernel's routing and neighbour tables.
-    pub(crate) fn mark_outdated(&mut self) {
+    pub(crate) fn schedule_early_table_read(&mut self) {
         self.is_outdated = true;
     }
 
-    /// When [`start_if_due`](Self::start_if_due) has to read the kernel's routing tables early.
+    /// When [`Self::start_table_read_if_due`] has to read the kernel's routing tables early.
     /// `None` if only the periodic read is pending, which needs no timer of its own.
-    pub(crate) fn deadline(&self) -> Option<Time> {
+    pub(crate) fn early_table_read_deadline(&self) -> Option<Time> {
         (self.running.is_none() && self.is_outdated).then(|| self.read_at + MIN_INTERVAL)
     }
 
     /// Starts a task that reads the kernel's tables and corrects the source routing, if that is
     /// due. The guard's loop continues meanwhile.
-    pub(crate) fn start_if_due(&mut self, interfaces: &Interfaces) {
-        if self.running.is_none() && now() >= self.deadline().unwrap_or(self.read_at + INTERVAL) {
+    pub(crate) fn start_table_read_if_due(&mut self, interfaces: &Interfaces) {
+        if self.running.is_none()
+            && now()
+                >= self
+                    .early_table_read_deadline()
+                    .unwrap_or(self.read_at + INTERVAL)
+        {
             self.read_at = now();
             self.is_outdated = false;
             // The tunnel needs no source routing: replies from a routed VIP follow the node's
@@ -88,7 +95,7 @@ impl Routing {
                 .iter()
                 .filter(|interface| interface.name != TUNNEL);
             let vips = networks.map(|interface| (interface.index(), interface.vips.clone()));
-            let survey = read_tables_and_update_routing(
+            let survey = read_tables_and_fix_source_routing(
                 interfaces.kernel.clone(),
                 vips.collect(),
                 self.table_numbers.clone(),
@@ -99,7 +106,7 @@ impl Routing {
 
     /// Waits for the running read of the kernel's tables, and stores its result. Never returns if
     /// none is running.
-    pub(crate) async fn await_result(&mut self) {
+    pub(crate) async fn await_table_read(&mut self) {
         let result = await_optional_task(&mut self.running).await;
         self.has_result = true;
         let failure = match result {
@@ -123,12 +130,13 @@ impl Routing {
     /// Removes the source routing rules and their routing tables, when the guard ends.
     pub(crate) async fn remove_source_routing_at_exit(&mut self, kernel: Kernel) {
         if self.running.is_some() {
-            self.await_result().await;
+            self.await_table_read().await;
         }
         if self.survey.has_rules {
             // If this fails, the next guard removes the rules.
-            let _ = read_tables_and_update_routing(kernel, Vec::new(), self.table_numbers.clone())
-                .await;
+            let _ =
+                read_tables_and_fix_source_routing(kernel, Vec::new(), self.table_numbers.clone())
+                    .await;
         }
     }
 
@@ -158,12 +166,12 @@ impl Routing {
 
 /// Reads the kernel's tables, and adds and removes source routing entries as needed. `vips` has the
 /// index of each interface with the addresses of its VIPs.
-async fn read_tables_and_update_routing(
+async fn read_tables_and_fix_source_routing(
     kernel: Kernel,
     vips: Vec<(u32, Vec<IpAddr>)>,
     numbers: Range<u32>,
-) -> io::Result<Survey> {
-    let tables = Tables::read().await?;
+) -> io::Result<RoutingSurvey> {
+    let tables = KernelNetworkTables::read().await?;
     let mut needed = BTreeSet::new();
     for ((interface, vips), table) in vips
         .iter()
@@ -175,7 +183,7 @@ async fn read_tables_and_update_routing(
         ));
     }
     let present = source_routing::installed_entries(&tables, &numbers);
-    let mut batch = Batch::default();
+    let mut batch = RtnetlinkBatch::default();
     needed
         .difference(&present)
         .for_each(|entry| batch.add_source_routing(*entry));
@@ -185,8 +193,8 @@ async fn read_tables_and_update_routing(
     // Also count the gateways in the source routing tables: the main table lists those only on
     // another interface of the same subnet.
     let copied = needed.iter().filter_map(|entry| match entry {
-        source_routing::Entry::Route {
-            path: source_routing::Path::Gateway(interface, gateway),
+        source_routing::SourceRouteOrRule::Route {
+            path: source_routing::RouteTarget::Gateway(interface, gateway),
             ..
         } => Some((*interface, *gateway)),
         _ => None,
@@ -198,7 +206,7 @@ async fn read_tables_and_update_routing(
         .collect();
     let has_rules = !needed.is_empty();
     let refused = kernel.apply(batch).await;
-    Ok(Survey {
+    Ok(RoutingSurvey {
         gateways,
         neighbours: tables.neighbours,
         has_rules,

@@ -7,18 +7,18 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use crate::clock::now;
-use crate::guard::firewall::tables::Tables;
+use crate::guard::firewall::tables::GuardNftTables;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::kernel::tunnel::{self, tunnel_mac};
-use crate::guard::kernel::{Batch, Kernel};
+use crate::guard::kernel::{Kernel, RtnetlinkBatch};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::Reporter;
 use crate::netlink::nf_tables::{self, Family, INPUT, OUTPUT, PREROUTING, TableName};
-use crate::netlink::rule::{Header, Meta, Rule, interface_name};
-use crate::netlink::{Version, octets};
+use crate::netlink::rule::{Header, Meta, NftRule, padded_interface_name};
+use crate::netlink::{IpVersion, octets};
 use chinthe_config::TUNNEL;
 use chinthe_core::Time;
-use chinthe_core::guard::{Part, Report};
+use chinthe_core::guard::{OptionalKernelFeature, Report};
 
 /// How long the guard waits before it tries again, after the kernel has refused a change of the
 /// tunnel.
@@ -35,7 +35,7 @@ const PROBE_TYPES: [u8; 3] = [129, 135, 136];
 const FIRST_LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0);
 
 /// Maintains the VXLAN tunnel between the nodes. It exists only if a VIP has `announce = "route"`.
-pub(crate) struct Tunnel {
+pub(crate) struct VxlanTunnel {
     reporter: Reporter,
     /// The addresses of the VIPs with `announce = "route"`.
     vips: Vec<IpAddr>,
@@ -48,13 +48,13 @@ pub(crate) struct Tunnel {
     pub(crate) retry_at: Option<Time>,
 }
 
-impl Tunnel {
+impl VxlanTunnel {
     /// Creates the tunnel interface if it is needed and missing, or removes one that the
     /// configuration no longer needs.
     pub(crate) async fn open(
         config: &GuardConfig,
         kernel: &Kernel,
-        tables: &mut Tables,
+        tables: &mut GuardNftTables,
         reporter: Reporter,
     ) -> Self {
         let routed = config.vips.iter().filter(|vip| vip.is_routed);
@@ -77,7 +77,7 @@ impl Tunnel {
         let is_own = link
             .as_ref()
             .is_some_and(|link| link.mac == tunnel_mac(config.address));
-        let mut batch = Batch::default();
+        let mut batch = RtnetlinkBatch::default();
         if !tunnel.vips.is_empty() && !is_own {
             tunnel.recreate_interface(config.address, tables, &mut batch);
         } else if tunnel.vips.is_empty() && is_own && !config.former_addresses.is_empty() {
@@ -86,7 +86,7 @@ impl Tunnel {
         // Remove the tunnel's firewall rules only if its interface is gone or is being removed. An
         // interface that stays still needs their protection.
         if tunnel.vips.is_empty() && (link.is_none() || !batch.is_empty()) {
-            tunnel.set_rules(None, tables);
+            tunnel.set_tunnel_firewall_rules(None, tables);
         }
         tunnel.apply_or_schedule_retry(batch, kernel).await;
         tunnel
@@ -96,7 +96,7 @@ impl Tunnel {
         &mut self,
         node: IpAddr,
         peers: impl Iterator<Item = IpAddr>,
-        tables: &mut Tables,
+        tables: &mut GuardNftTables,
     ) {
         self.peers = Some(
             peers
@@ -104,7 +104,7 @@ impl Tunnel {
                 .collect(),
         );
         if !self.vips.is_empty() {
-            self.set_rules(Some(node), tables);
+            self.set_tunnel_firewall_rules(Some(node), tables);
         }
     }
 
@@ -113,7 +113,7 @@ impl Tunnel {
     pub(crate) async fn repair_and_update_peers(
         &mut self,
         interfaces: &Interfaces,
-        tables: &mut Tables,
+        tables: &mut GuardNftTables,
     ) -> bool {
         if self.vips.is_empty() || self.retry_at.is_some_and(|at| now() < at) {
             return false;
@@ -125,7 +125,7 @@ impl Tunnel {
         let link = interface
             .and_then(|interface| interface.open.as_ref())
             .map(|open| &open.link);
-        let mut batch = Batch::default();
+        let mut batch = RtnetlinkBatch::default();
         // Recreate the interface if it is missing or has another MAC address. The MAC address is
         // derived from the node's address, which may have changed.
         let Some(link) = link.filter(|link| link.mac == tunnel_mac(interfaces.node)) else {
@@ -146,10 +146,10 @@ impl Tunnel {
             let before = std::mem::replace(&mut self.installed.1, peers.clone());
             before
                 .difference(peers)
-                .for_each(|peer| tunnel::remove_peer(&mut batch, link.index, *peer));
+                .for_each(|peer| tunnel::remove_tunnel_peer(&mut batch, link.index, *peer));
             peers
                 .difference(&before)
-                .for_each(|peer| tunnel::add_peer(&mut batch, link.index, *peer));
+                .for_each(|peer| tunnel::add_tunnel_peer(&mut batch, link.index, *peer));
         }
         if !link.up {
             tunnel::bring_tunnel_up(&mut batch);
@@ -163,14 +163,19 @@ impl Tunnel {
 
     pub(crate) async fn remove(&self, kernel: &Kernel) {
         if !self.vips.is_empty() {
-            let mut batch = Batch::default();
+            let mut batch = RtnetlinkBatch::default();
             tunnel::remove_tunnel_interface(&mut batch);
             kernel.apply(batch).await;
         }
     }
 
-    fn recreate_interface(&self, node: IpAddr, tables: &mut Tables, batch: &mut Batch) {
-        self.set_rules(Some(node), tables);
+    fn recreate_interface(
+        &self,
+        node: IpAddr,
+        tables: &mut GuardNftTables,
+        batch: &mut RtnetlinkBatch,
+    ) {
+        self.set_tunnel_firewall_rules(Some(node), tables);
         tunnel::remove_tunnel_interface(batch);
         tunnel::create_tunnel_interface(batch, node);
         tunnel::bring_tunnel_up(batch);
@@ -178,21 +183,23 @@ impl Tunnel {
 
     /// Writes the nftables table that protects the tunnel, and its spare copy that survives
     /// `nft flush ruleset`. `node` is this node's address; `None` removes both tables.
-    fn set_rules(&self, node: Option<IpAddr>, tables: &mut Tables) {
+    fn set_tunnel_firewall_rules(&self, node: Option<IpAddr>, tables: &mut GuardNftTables) {
         let peers: Vec<IpAddr> = self.peers.iter().flatten().copied().collect();
         let content = |name: &TableName| match node {
             Some(node) => vec![build_tunnel_table(name, node, &peers, &self.vips)],
-            None => vec![nf_tables::Batch::removal(Family::Inet, name)],
+            None => vec![nf_tables::NftBatch::removal(Family::Inet, name)],
         };
-        let name = tables.table_name(Part::TunnelRules);
-        tables
-            .keeper
-            .set_with_spare(Part::TunnelRules, &name, content);
+        let name = tables.table_name(OptionalKernelFeature::TunnelRules);
+        tables.keeper.set_tables_and_spare_copies(
+            OptionalKernelFeature::TunnelRules,
+            &name,
+            content,
+        );
     }
 
     /// Applies changes to the tunnel, and schedules a retry if the kernel refuses one. Returns
     /// whether it has accepted all.
-    async fn apply_or_schedule_retry(&mut self, batch: Batch, kernel: &Kernel) -> bool {
+    async fn apply_or_schedule_retry(&mut self, batch: RtnetlinkBatch, kernel: &Kernel) -> bool {
         let refused = self
             .reporter
             .await_with_heartbeats(kernel.apply(batch))
@@ -204,7 +211,7 @@ impl Tunnel {
                 .as_ref()
                 .map(|error| format!("the tunnel {TUNNEL}: {error}"));
             self.reporter
-                .queue_report(&Report::Rejected(Part::Tunnel, reason));
+                .queue_report(&Report::Rejected(OptionalKernelFeature::Tunnel, reason));
         }
         self.retry_at = refused.map(|_| now() + RETRY_INTERVAL);
         self.retry_at.is_none()
@@ -220,8 +227,8 @@ fn build_tunnel_table(
     node: IpAddr,
     peers: &[IpAddr],
     vips: &[IpAddr],
-) -> nf_tables::Batch {
-    let mut batch = nf_tables::Batch::rewrite_of_rules(
+) -> nf_tables::NftBatch {
+    let mut batch = nf_tables::NftBatch::rewrite_of_rules(
         Family::Inet,
         name,
         "announce = route: protects the VXLAN tunnel between the nodes",
@@ -241,15 +248,15 @@ fn build_tunnel_table(
         PRIORITY,
         "MSS clamping: clients' segments have to fit the tunnel",
     );
-    let to_port = Rule::new()
+    let to_port = NftRule::new()
         .only_udp()
         .destination_port_is(chinthe_wire::tunnel::PORT);
     batch.add_rule("input", &to_port.jump("outer"));
-    let from_tunnel = Rule::new().meta_is(Meta::InputInterface, &interface_name(TUNNEL));
+    let from_tunnel = NftRule::new().meta_is(Meta::InputInterface, &padded_interface_name(TUNNEL));
     batch.add_rule("prerouting", &from_tunnel.jump("inner"));
 
-    let own = Version::of(node);
-    batch.add_fixed_set(
+    let own = IpVersion::of(node);
+    batch.add_non_expiring_set(
         &own.name_with_version_suffix("peers"),
         own.address,
         own.address_set_elements(peers.iter().copied()),
@@ -263,11 +270,11 @@ fn build_tunnel_table(
             .in_set(&own.name_with_version_suffix("peers"))
             .accept(),
     );
-    batch.add_rule("outer", &Rule::new().drop());
+    batch.add_rule("outer", &NftRule::new().drop());
 
-    for version in Version::ALL {
+    for version in IpVersion::ALL {
         let set = version.name_with_version_suffix("vips");
-        batch.add_fixed_set(
+        batch.add_non_expiring_set(
             &set,
             version.address,
             version.address_set_elements(vips.iter().copied()),
@@ -286,7 +293,7 @@ fn build_tunnel_table(
             .in_set(&set);
         batch.add_rule("output", &from_vip.only_syn().limit_segment_size(size));
     }
-    let ipv6 = Version::IPV6;
+    let ipv6 = IpVersion::IPV6;
     let on_link = ipv6
         .load_destination(ipv6.match_inet_packet())
         .at_least(&FIRST_LINK_LOCAL.octets())
@@ -302,6 +309,6 @@ fn build_tunnel_table(
     }
     // Drop everything else, beacons included. The fence needs those to leave through the tunnel,
     // but they must not arrive, because their source is not a node's address.
-    batch.add_rule("inner", &Rule::new().drop());
+    batch.add_rule("inner", &NftRule::new().drop());
     batch
 }

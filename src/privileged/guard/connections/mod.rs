@@ -9,32 +9,32 @@ use std::io;
 
 use tokio::task::JoinHandle;
 
-use self::sockets::Sockets;
+use self::sockets::VipSocketSnapshot;
 use crate::guard::reporter::Reporter;
 use crate::netlink::requests::await_optional_task;
-use chinthe_core::guard::{GuardVip, GuardedVip, Report, Reset, VipIndex, VipReport};
+use chinthe_core::guard::{ConnectionsToReset, GuardVip, GuardedVip, Report, VipIndex, VipReport};
 
 /// The result of counting and resetting TCP connections: a report with the count for each VIP, and
 /// the first error.
-struct Counts {
+struct ConnectionCountResult {
     reports: Vec<Report>,
     result: io::Result<()>,
 }
 
 #[derive(Default)]
-pub(crate) struct Connections {
+pub(crate) struct ConnectionResetter {
     /// For each VIP, which of its TCP connections have to be reset. These orders wait for the
     /// worker thread, which reads the kernel's sockets once for all of them.
-    ordered: BTreeMap<VipIndex, Reset>,
+    ordered: BTreeMap<VipIndex, ConnectionsToReset>,
     pub(super) daemon_user: Option<u32>,
-    running: Option<JoinHandle<Counts>>,
+    running: Option<JoinHandle<ConnectionCountResult>>,
     /// An error in counting or resetting connections was reported already. Later ones are not,
     /// because the same error would repeat each second.
     has_failed: bool,
 }
 
-impl Connections {
-    pub(crate) fn queue_count_and_reset(&mut self, vip: VipIndex, reset: Reset) {
+impl ConnectionResetter {
+    pub(crate) fn queue_count_and_reset(&mut self, vip: VipIndex, reset: ConnectionsToReset) {
         *self.ordered.entry(vip).or_default() |= reset;
     }
 
@@ -47,15 +47,16 @@ impl Connections {
                 .map(|(at, reset)| (vips[at].config.clone(), vips[at].applicable_resets(reset)));
             let orders: Vec<_> = orders.collect();
             self.running = Some(tokio::task::spawn_blocking(move || {
-                count_and_reset(&orders, daemon_user)
+                count_and_reset_connections(&orders, daemon_user)
             }));
         }
     }
 
     /// Waits for the thread that counts and resets connections, and reports its counts. Never
     /// returns if it isn't running.
-    pub(crate) async fn await_result(&mut self, reporter: &Reporter) {
-        let Counts { reports, result } = await_optional_task(&mut self.running).await;
+    pub(crate) async fn await_and_report_counts(&mut self, reporter: &Reporter) {
+        let ConnectionCountResult { reports, result } =
+            await_optional_task(&mut self.running).await;
         for report in &reports {
             reporter.queue_report(report);
         }
@@ -73,15 +74,21 @@ impl Connections {
 pub(crate) fn reset_all_connections(chosen: &[VipIndex], vips: &[GuardedVip]) {
     let orders = chosen
         .iter()
-        .map(|vip| (vips[*vip].config.clone(), Reset::PROGRAMS));
+        .map(|vip| (vips[*vip].config.clone(), ConnectionsToReset::PROGRAMS));
     // Ignore an error: either the daemon has ended, or its next order for resets reports the same
     // error.
-    drop(count_and_reset(&orders.collect::<Vec<_>>(), None));
+    drop(count_and_reset_connections(
+        &orders.collect::<Vec<_>>(),
+        None,
+    ));
 }
 
-fn count_and_reset(orders: &[(GuardVip, Reset)], daemon_user: Option<u32>) -> Counts {
+fn count_and_reset_connections(
+    orders: &[(GuardVip, ConnectionsToReset)],
+    daemon_user: Option<u32>,
+) -> ConnectionCountResult {
     let addresses = orders.iter().flat_map(|(vip, _)| &vip.addresses);
-    let sockets = Sockets::read(&addresses.copied().collect());
+    let sockets = VipSocketSnapshot::read(&addresses.copied().collect());
     let count = |vip, reset| {
         sockets.as_ref().map_or(0, |sockets| {
             sockets.count_remaining_after_reset(vip, reset, daemon_user)
@@ -91,11 +98,11 @@ fn count_and_reset(orders: &[(GuardVip, Reset)], daemon_user: Option<u32>) -> Co
         .iter()
         .map(|(vip, reset)| Report::Vip(vip.id, VipReport::Connections(*reset, count(vip, *reset))))
         .collect();
-    let reset = |sockets: Sockets| {
+    let reset = |sockets: VipSocketSnapshot| {
         orders
             .iter()
             .try_for_each(|(vip, reset)| sockets.reset_connections(vip, *reset, daemon_user))
     };
     let result = sockets.and_then(reset);
-    Counts { reports, result }
+    ConnectionCountResult { reports, result }
 }

@@ -11,11 +11,11 @@ use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
 use rustix::net::{RecvFlags, SendFlags, recv, sendto};
 
 use crate::netlink::{
-    Attributes, NLM_F_ACK, NLM_F_DUMP, attributes, message, messages, open_socket, read_events,
-    request,
+    Attributes, NLM_F_ACK, NLM_F_DUMP, attribute_payloads, encode_netfilter_message, messages,
+    open_socket, read_events, request,
 };
 use chinthe_core::TcpConnection;
-use chinthe_core::guard::{GuardVip, Reset};
+use chinthe_core::guard::{ConnectionsToReset, GuardVip};
 use chinthe_wire::path_check;
 
 /// The netlink message types that list and destroy sockets, from `linux/sock_diag.h`.
@@ -54,7 +54,7 @@ const STATES: u32 = ((2 << CLOSING) - 1) & !(1 << TIME_WAIT | 1 << CLOSED);
 
 /// A TCP socket of any program, as `sock_diag` describes it.
 #[derive(Debug, Clone)]
-struct Socket {
+struct TcpSocketInfo {
     family: u8,
     state: u8,
     /// The `inet_diag_sockid`, by which a request to destroy the socket identifies it.
@@ -149,9 +149,9 @@ pub fn time_since_last_client_data(
             };
             let found =
                 messages(&packet[..length]).filter(|message| message.kind == SOCK_DIAG_BY_FAMILY);
-            for (socket, age) in
-                found.filter_map(|message| Socket::read(message.body).zip(idle_time(message.body)))
-            {
+            for (socket, age) in found.filter_map(|message| {
+                TcpSocketInfo::read(message.body).zip(idle_time(message.body))
+            }) {
                 let ip = socket.local.ip();
                 let is_latest = ages.get(&ip).is_none_or(|known| age < *known);
                 if addresses.contains(&ip)
@@ -170,7 +170,7 @@ pub fn time_since_last_client_data(
 /// How long ago the socket of an `inet_diag_msg` has received data, or has sent some and got an
 /// acknowledgement. `None` while its data doesn't arrive. The offsets are those of `tcp_info`.
 fn idle_time(message: &[u8]) -> Option<Duration> {
-    let info = attributes(message.get(MESSAGE_LENGTH..)?, INET_DIAG_INFO).next()?;
+    let info = attribute_payloads(message.get(MESSAGE_LENGTH..)?, INET_DIAG_INFO).next()?;
     let number = |at: usize| Some(u32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
     let retransmissions = *info.get(2)?;
     let [sent, received, acknowledged] = [number(44)?, number(52)?, number(56)?];
@@ -179,7 +179,7 @@ fn idle_time(message: &[u8]) -> Option<Duration> {
 }
 
 /// Passes each TCP socket in one of these `states` to `visit`. Returns the connection to the kernel.
-fn dump_tcp_sockets(states: u32, mut visit: impl FnMut(Socket)) -> io::Result<OwnedFd> {
+fn dump_tcp_sockets(states: u32, mut visit: impl FnMut(TcpSocketInfo)) -> io::Result<OwnedFd> {
     let kernel = open_socket(Some(SOCK_DIAG), 0)?;
     for family in [libc::AF_INET, libc::AF_INET6] {
         let dump = encode_sock_diag_request(
@@ -198,14 +198,14 @@ fn dump_tcp_sockets(states: u32, mut visit: impl FnMut(Socket)) -> io::Result<Ow
         read_events(&kernel, |packet| {
             let found = messages(packet).filter(|message| message.kind == SOCK_DIAG_BY_FAMILY);
             found
-                .filter_map(|message| Socket::read(message.body))
+                .filter_map(|message| TcpSocketInfo::read(message.body))
                 .for_each(&mut visit);
         })?;
     }
     Ok(kernel)
 }
 
-impl Socket {
+impl TcpSocketInfo {
     /// Reads an `inet_diag_msg` with its attributes.
     fn read(bytes: &[u8]) -> Option<Self> {
         let &[family, state, ..] = bytes.first_chunk::<4>()?;
@@ -225,7 +225,7 @@ impl Socket {
         let unacknowledged = number(60)?;
         let user = number(64)?;
         let inode = number(68)?;
-        let options = attributes(bytes.get(MESSAGE_LENGTH..)?, INET_DIAG_SOCKOPT)
+        let options = attribute_payloads(bytes.get(MESSAGE_LENGTH..)?, INET_DIAG_SOCKOPT)
             .next()
             .and_then(<[u8]>::first);
         Some(Self {
@@ -242,7 +242,8 @@ impl Socket {
             is_finished: inode == 0 && state != ESTABLISHED && unacknowledged <= 1,
             // A listener has the length of its queue and its backlog in place of the two byte counts.
             is_full: number(56)? >= number(60)?.max(1),
-            is_dual_stack: attributes(bytes.get(MESSAGE_LENGTH..)?, INET_DIAG_SKV6ONLY).next()
+            is_dual_stack: attribute_payloads(bytes.get(MESSAGE_LENGTH..)?, INET_DIAG_SKV6ONLY)
+                .next()
                 == Some(&[0]),
         })
     }
@@ -250,7 +251,7 @@ impl Socket {
     /// Whether the order `reset` selects this connection, which depends on whether its port is one
     /// of the VIP's `local_ports`. A transparent socket without an owner may be the proxy's, so it
     /// is treated like those at `local_ports`.
-    fn is_selected_by(&self, reset: Reset, vip: &GuardVip) -> bool {
+    fn is_selected_by(&self, reset: ConnectionsToReset, vip: &GuardVip) -> bool {
         let may_be_proxy = self.is_transparent && self.is_orphan;
         if may_be_proxy || vip.local_ports.contains(&self.local.port()) {
             reset.local_ports
@@ -265,14 +266,14 @@ impl Socket {
 }
 
 /// A snapshot of the host's TCP sockets whose local or remote address is a VIP.
-pub(super) struct Sockets {
+pub(super) struct VipSocketSnapshot {
     kernel: OwnedFd,
-    all: Vec<Socket>,
+    all: Vec<TcpSocketInfo>,
     /// The ports of all TCP listeners on this host.
     listening: BTreeSet<u16>,
 }
 
-impl Sockets {
+impl VipSocketSnapshot {
     /// Reads from the kernel the TCP sockets that have one of `vips` at either end. That takes some
     /// milliseconds, and longer with many connections.
     pub(super) fn read(vips: &BTreeSet<IpAddr>) -> io::Result<Self> {
@@ -305,7 +306,7 @@ impl Sockets {
         &self,
         vip: &[IpAddr],
         daemon_user: Option<u32>,
-    ) -> impl Iterator<Item = &Socket> {
+    ) -> impl Iterator<Item = &TcpSocketInfo> {
         self.all.iter().filter(move |socket| {
             let is_outgoing = !self.listening.contains(&socket.local.port());
             let is_daemon =
@@ -335,10 +336,13 @@ impl Sockets {
     }
 
     /// The connections of clients on this node that began while another node had the VIP, and that
-    /// can't continue now that the address is local: see [`Reset::stranded`]. A client that
-    /// connects while this node has the VIP is not one of them: its source is the VIP, or its
+    /// can't continue now that the address is local: see [`ConnectionsToReset::stranded`]. A client
+    /// that connects while this node has the VIP is not one of them: its source is the VIP, or its
     /// server's socket is here too.
-    fn stranded_local_clients(&self, vip: &[IpAddr]) -> impl Iterator<Item = &Socket> {
+    fn local_clients_of_previous_holder(
+        &self,
+        vip: &[IpAddr],
+    ) -> impl Iterator<Item = &TcpSocketInfo> {
         let servers = self
             .all
             .iter()
@@ -362,9 +366,9 @@ impl Sockets {
     fn sockets_to_reset(
         &self,
         vip: &GuardVip,
-        reset: Reset,
+        reset: ConnectionsToReset,
         daemon_user: Option<u32>,
-    ) -> Vec<&Socket> {
+    ) -> Vec<&TcpSocketInfo> {
         let all = self.connections_of_other_programs(&vip.addresses, daemon_user);
         let (mut ended, kept): (Vec<_>, Vec<_>) =
             all.partition(|socket| socket.is_selected_by(reset, vip));
@@ -380,7 +384,7 @@ impl Sockets {
     pub(super) fn count_remaining_after_reset(
         &self,
         vip: &GuardVip,
-        reset: Reset,
+        reset: ConnectionsToReset,
         daemon_user: Option<u32>,
     ) -> u64 {
         let all = self.connections_of_other_programs(&vip.addresses, daemon_user);
@@ -393,12 +397,12 @@ impl Sockets {
     pub(super) fn reset_connections(
         &self,
         vip: &GuardVip,
-        reset: Reset,
+        reset: ConnectionsToReset,
         daemon_user: Option<u32>,
     ) -> io::Result<()> {
         let stranded = reset
             .stranded
-            .then(|| self.stranded_local_clients(&vip.addresses));
+            .then(|| self.local_clients_of_previous_holder(&vip.addresses));
         let of_programs = self.sockets_to_reset(vip, reset, daemon_user);
         for socket in stranded.into_iter().flatten().chain(of_programs) {
             let reply = request(
@@ -436,7 +440,7 @@ fn encode_sock_diag_request(
     id: &[u8; ID_LENGTH],
 ) -> Vec<u8> {
     let rest = Attributes::starting_with_struct(&[&states.to_ne_bytes()[..], id].concat());
-    message(
+    encode_netfilter_message(
         kind,
         flags,
         0,
@@ -460,17 +464,17 @@ mod tests {
         let listener = TcpListener::bind((vip[0], 0)).unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let _server = listener.accept().unwrap();
-        let mut sockets = Sockets::read(&vip.into()).unwrap();
+        let mut sockets = VipSocketSnapshot::read(&vip.into()).unwrap();
         assert_eq!(
             sockets
                 .connections_of_other_programs(&vip, Some(rustix::process::geteuid().as_raw()))
                 .count(),
             1
         );
-        assert_eq!(sockets.stranded_local_clients(&vip).count(), 0);
+        assert_eq!(sockets.local_clients_of_previous_holder(&vip).count(), 0);
         sockets.all.retain(|socket| socket.local.ip() != vip[0]);
         assert_eq!(
-            sockets.stranded_local_clients(&vip).count(),
+            sockets.local_clients_of_previous_holder(&vip).count(),
             1,
             "without its server"
         );

@@ -10,7 +10,7 @@ use std::time::Duration;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::task::JoinHandle;
 
-use super::sockets::Sockets;
+use super::sockets::VipSocketSnapshot;
 use crate::clock::now;
 use crate::guard::reporter::Reporter;
 use crate::netlink::requests::await_optional_task;
@@ -36,7 +36,7 @@ const MANY_LISTS: usize = 40;
 
 /// This node's connections at its VIPs, from one read of the kernel's sockets.
 #[derive(Default)]
-struct Listing {
+struct ConnectionListing {
     lists: Vec<ConnectionList>,
     /// The number of open connections at the `local_ports` of each VIP, for
     /// [`Report::LocalConnections`].
@@ -46,7 +46,7 @@ struct Listing {
 #[derive(Default)]
 pub(crate) struct WaitingClients {
     /// The thread that reads the sockets, because many connections take long.
-    running: Option<JoinHandle<Listing>>,
+    running: Option<JoinHandle<ConnectionListing>>,
     /// When the guard last began to list this node's connections. The next listing is due
     /// `interval` later.
     listed_at: Time,
@@ -139,10 +139,10 @@ fn send_syn_ack(connection: TcpConnection) -> io::Result<usize> {
 
 /// Lists and counts the connections at these VIPs. There are none if the kernel can't list its
 /// sockets. The guard reports that error when it first has to reset a connection.
-fn list_connections(vips: &[GuardVip]) -> Listing {
-    let mut listing = Listing::default();
+fn list_connections(vips: &[GuardVip]) -> ConnectionListing {
+    let mut listing = ConnectionListing::default();
     let addresses = vips.iter().flat_map(|vip| &vip.addresses).copied();
-    let read = (!vips.is_empty()).then(|| Sockets::read(&addresses.collect()));
+    let read = (!vips.is_empty()).then(|| VipSocketSnapshot::read(&addresses.collect()));
     let Some(Ok(sockets)) = read else {
         return listing;
     };

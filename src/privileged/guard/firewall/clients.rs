@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
 
-use super::tables::Tables;
+use super::tables::GuardNftTables;
 use crate::netlink::nf_tables::{
-    Batch, Family, POSTROUTING, PREROUTING, TableName, dump_elements, element, parse_element_keys,
+    Family, NftBatch, POSTROUTING, PREROUTING, TableName, parse_element_keys, set_element,
+    set_elements_dump_request,
 };
-use crate::netlink::rule::{Meta, interface_name};
+use crate::netlink::rule::{Meta, padded_interface_name};
 use crate::netlink::{
-    Version, encode_address_and_port, open_socket, read_address_and_port, request,
+    IpVersion, encode_address_and_port, open_socket, read_address_and_port, request,
 };
-use chinthe_core::guard::{GuardedVip, Part};
+use chinthe_core::guard::{GuardedVip, OptionalKernelFeature};
 
 /// The priorities of the nftables chains: before DNAT and after SNAT, where packets have the
 /// addresses that the client sees.
@@ -32,19 +33,19 @@ const LIFETIME: Duration = Duration::from_secs(1);
 pub(crate) fn watch_client_handshakes(
     is_on: bool,
     vips: &[GuardedVip],
-    tables: &mut Tables,
+    tables: &mut GuardNftTables,
 ) -> Vec<SocketAddr> {
-    let name = tables.table_name(Part::Clients);
+    let name = tables.table_name(OptionalKernelFeature::Clients);
     tables.install_or_remove(
-        Part::Clients,
-        is_on.then(|| build_clients_table(&name, vips)),
+        OptionalKernelFeature::Clients,
+        is_on.then(|| build_client_handshake_table(&name, vips)),
     );
     // The dump fails until the kernel has the table.
-    read_served_ports(&name).unwrap_or_default()
+    read_ports_with_recent_handshake(&name).unwrap_or_default()
 }
 
-fn build_clients_table(name: &TableName, vips: &[GuardedVip]) -> Batch {
-    let mut batch = Batch::rewrite_of_rules(
+fn build_client_handshake_table(name: &TableName, vips: &[GuardedVip]) -> NftBatch {
+    let mut batch = NftBatch::rewrite_of_rules(
         Family::Inet,
         name,
         "finds clients of local ports whose path check fails",
@@ -61,7 +62,7 @@ fn build_clients_table(name: &TableName, vips: &[GuardedVip]) -> Batch {
         BEFORE_DNAT,
         "the client continues; a path check sends a reset",
     );
-    for version in Version::ALL {
+    for version in IpVersion::ALL {
         let [ports, answered, served] =
             ["ports", "answered", "served"].map(|set| version.name_with_version_suffix(set));
         let mut elements = Vec::new();
@@ -75,9 +76,10 @@ fn build_clients_table(name: &TableName, vips: &[GuardedVip]) -> Batch {
                 .local_ports
                 .iter()
                 .filter_map(|port| Some(SocketAddr::new(*first?, *port)));
-            elements.extend(addresses.map(|address| element(&encode_address_and_port(address))));
+            elements
+                .extend(addresses.map(|address| set_element(&encode_address_and_port(address))));
         }
-        batch.add_fixed_set(
+        batch.add_non_expiring_set(
             &ports,
             version.address_and_port_key_type(),
             elements.into_iter(),
@@ -91,7 +93,7 @@ fn build_clients_table(name: &TableName, vips: &[GuardedVip]) -> Batch {
             .match_inet_packet()
             .only_syn()
             .load_meta(Meta::OutputInterface, 0)
-            .differs_from(&interface_name("lo"));
+            .differs_from(&padded_interface_name("lo"));
         let syn_ack = version.load_source_and_port(to_remote, 0).in_set(&ports);
         let reversed = version.load_source_and_port(
             version.load_destination_and_port(syn_ack, 0),
@@ -118,11 +120,11 @@ fn build_clients_table(name: &TableName, vips: &[GuardedVip]) -> Batch {
     batch
 }
 
-fn read_served_ports(name: &TableName) -> io::Result<Vec<SocketAddr>> {
+fn read_ports_with_recent_handshake(name: &TableName) -> io::Result<Vec<SocketAddr>> {
     let kernel = open_socket(Some(NETFILTER), 0)?;
     let mut served = Vec::new();
-    for version in Version::ALL {
-        let dump = dump_elements(
+    for version in IpVersion::ALL {
+        let dump = set_elements_dump_request(
             Family::Inet,
             name,
             &version.name_with_version_suffix("served"),

@@ -19,20 +19,20 @@ use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
 
-use self::fence::{Fence, FencedVip, Table, vip_numbers_in_table};
-use self::ring::{RingAddress, RingRules, RingTables};
-use self::tables::Tables;
+use self::fence::{Fence, FenceTable, FencedVip, vip_numbers_in_table};
+use self::ring::{RingAddress, RingRuleInputs, RingRules};
+use self::tables::GuardNftTables;
 use crate::clock::now;
-use crate::forwarding::conntrack_setting;
+use crate::forwarding::read_conntrack_sysctl;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::Reporter;
 use crate::launcher::channel::register_with_tokio;
 use crate::netlink::nf_tables::{
-    Batch, Family, TableName, WatchedTable, open_nftables_event_socket, read_changes_by_others,
+    Family, NftBatch, TableName, WatchedTable, open_nftables_event_socket, read_changes_by_others,
 };
 use chinthe_config::ServedPorts;
-use chinthe_core::guard::{Guard, GuardEvent, GuardedVip, Part, Report, VipIndex};
+use chinthe_core::guard::{Guard, GuardEvent, GuardedVip, OptionalKernelFeature, Report, VipIndex};
 use chinthe_wire::beacon;
 
 /// How often the guard tries to install the fence in a row. An attempt fails if an interface
@@ -50,14 +50,14 @@ pub(crate) struct Firewall {
     without_beacons: Option<String>,
     pub(crate) ring_rules: RingRules,
     changes: Option<AsyncFd<OwnedFd>>,
-    pub(crate) tables: Tables,
+    pub(crate) tables: GuardNftTables,
     pub(crate) served_ports: Vec<ServedPorts>,
 }
 
 impl Firewall {
     /// Opens the netlink sockets for the guard's nftables tables. Nothing is changed in the kernel
     /// yet.
-    pub(crate) fn open(config: &GuardConfig, tables: Tables, reporter: Reporter) -> Self {
+    pub(crate) fn open(config: &GuardConfig, tables: GuardNftTables, reporter: Reporter) -> Self {
         let table = TableName::of_instance(config.instance);
         Self {
             reporter,
@@ -70,7 +70,7 @@ impl Firewall {
             served_ports: config.served_ports.clone(),
             last_fence_report: None,
             without_beacons: None,
-            ring_rules: RingRules::new(table.clone(), config.timing.rule_lifetime()),
+            ring_rules: RingRules::new(table.clone(), config.timing.firewall_rule_lifetime()),
             table,
             changes: open_nftables_event_socket()
                 .and_then(register_with_tokio)
@@ -92,7 +92,7 @@ impl Firewall {
                 |name| format!("to send multicast advertisements on `{name}`, so the fence is off");
             let reason = without_beacons.as_ref().map(describe);
             self.reporter
-                .queue_report(&Report::Rejected(Part::Beacons, reason));
+                .queue_report(&Report::Rejected(OptionalKernelFeature::Beacons, reason));
             self.without_beacons = without_beacons;
         }
         for _ in 0..INSTALL_ATTEMPTS {
@@ -120,20 +120,20 @@ impl Firewall {
                 break;
             }
         }
-        self.report_fence();
+        self.report_fence_status_if_changed();
     }
 
     /// Lets the packets of the `chosen` VIPs pass the fence until this node's holds of them expire.
-    /// `change` is [`Table::build_opening_for_vips`] for new holds, and
-    /// [`Table::build_open_time_extension`] for those that last longer now.
+    /// `change` is [`FenceTable::build_unblocking_of_vips`] for new holds, and
+    /// [`FenceTable::build_unblocked_time_extension`] for those that last longer now.
     pub(crate) async fn open_fence(
         &mut self,
-        change: fn(&Table, &[(u32, Duration)]) -> Batch,
+        change: fn(&FenceTable, &[(u32, Duration)]) -> NftBatch,
         chosen: &[VipIndex],
         vips: &[GuardedVip],
         interfaces: &Interfaces,
     ) {
-        let open = |table: &Table| change(table, &fence_open_times(chosen, vips));
+        let open = |table: &FenceTable| change(table, &fence_open_times(chosen, vips));
         if self.change_fence(open).await.is_err() {
             // The change fails if another program has removed the table, and the guard has not read
             // that event yet.
@@ -145,13 +145,13 @@ impl Firewall {
         // This fails only if another program has removed the table. The guard then installs a new
         // one, in which these VIPs are closed.
         let _ = self
-            .change_fence(|table| table.build_closing_for_vips(&vip_numbers_in_table(vips)))
+            .change_fence(|table| table.build_blocking_of_vips(&vip_numbers_in_table(vips)))
             .await;
     }
 
     /// Applies the batch that `change` builds to the fence's nftables table. Does nothing if that
     /// table is not installed.
-    async fn change_fence(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
+    async fn change_fence(&self, change: impl FnOnce(&FenceTable) -> NftBatch) -> io::Result<()> {
         if self.fence.is_installed() {
             self.reporter
                 .await_with_heartbeats(self.fence.apply_change(change))
@@ -167,11 +167,11 @@ impl Firewall {
         self.reporter
             .await_with_heartbeats(self.fence.uninstall_permanently(reason))
             .await;
-        self.report_fence();
+        self.report_fence_status_if_changed();
     }
 
     /// Reports to the daemon whether the fence works, or why it doesn't, if that has changed.
-    fn report_fence(&mut self) {
+    fn report_fence_status_if_changed(&mut self) {
         let group = beacon::GROUP;
         let port = beacon::PORT;
         let suspension = self.without_beacons.as_ref().map(|name| {
@@ -201,7 +201,7 @@ impl Firewall {
         vips: &[GuardedVip],
         interfaces: &Interfaces,
     ) {
-        self.fence.renew_and_query_open_vips(
+        self.fence.renew_held_and_query_unblocked(
             leased
                 .iter()
                 .copied()
@@ -209,43 +209,50 @@ impl Firewall {
                 .collect(),
             now(),
         );
-        self.ring_rules.renew_and_query_copies(
-            self.desired_ring_tables(vips, interfaces),
+        self.ring_rules.renew_and_query_passed_on_packets(
+            self.desired_ring_rule_inputs(vips, interfaces),
             &mut self.tables.keeper,
         );
     }
 
     pub(crate) async fn update_ring_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
-        self.report_ring_dry_run();
-        let tables = self.desired_ring_tables(guard.vips(), interfaces);
+        self.report_kernel_support_for_ring();
+        let tables = self.desired_ring_rule_inputs(guard.vips(), interfaces);
         let keeper = &mut self.tables.keeper;
         let has_changed = self.ring_rules.install_if_changed(tables, keeper);
         if has_changed
             && let Err(error) = self
                 .reporter
-                .await_with_heartbeats(keeper.await_tables_written(Part::Ring))
+                .await_with_heartbeats(keeper.await_tables_written(OptionalKernelFeature::Ring))
                 .await
         {
-            self.handle_refused_ring(&error, guard);
+            self.report_ring_nft_rules_refused(&error, guard);
         }
     }
 
-    fn handle_refused_ring(&self, error: &io::Error, guard: &mut Guard) {
+    fn report_ring_nft_rules_refused(&self, error: &io::Error, guard: &mut Guard) {
         self.reporter.report_trouble(format!("open connections end when a VIP moves, because the kernel refuses the rules for them: {error}"));
         guard.handle(GuardEvent::RingRulesRefused, now());
     }
 
     /// Reports to the daemon whether the kernel supports the ring's rules, which pass packets on to
     /// other nodes. Does nothing until the result of their dry run is known.
-    fn report_ring_dry_run(&mut self) {
+    fn report_kernel_support_for_ring(&mut self) {
         if let Some(result) = self.ring_rules.take_dry_run_result() {
-            self.reporter
-                .report_rules_result(Part::Ring, "passing packets on", result.err());
+            self.reporter.report_nftables_write_result(
+                OptionalKernelFeature::Ring,
+                "passing packets on",
+                result.err(),
+            );
         }
     }
 
-    fn desired_ring_tables(&self, vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
-        let mut tables = collect_ring_state(vips, interfaces);
+    fn desired_ring_rule_inputs(
+        &self,
+        vips: &[GuardedVip],
+        interfaces: &Interfaces,
+    ) -> RingRuleInputs {
+        let mut tables = collect_ring_rule_inputs(vips, interfaces);
         tables.is_reduced = self.ring_rules.is_reduced;
         // Many ports are many rules, which would only delay a takeover.
         if tables.addresses.iter().any(|address| address.is_closed) {
@@ -273,7 +280,7 @@ impl Firewall {
     ///
     /// After such a change the guard does not wait for the kernel: it is still busy with that
     /// program, and holds would end meanwhile.
-    pub(crate) async fn repair_tables_and_read_results(
+    pub(crate) async fn repair_changed_or_refused_tables(
         &mut self,
         rules_changed: bool,
         guard: &mut Guard,
@@ -292,25 +299,25 @@ impl Firewall {
                 read_changes_by_others(socket.get_ref(), &fence, self.fence.netlink_port_id());
             is_fence_changed = !changed.is_empty();
             if has_lost {
-                self.fence.start_comparison();
+                self.fence.start_comparing_table_with_kernel();
             }
             for group in self.tables.keeper.take_groups_changed_by_others() {
                 self.tables.keeper.rewrite_tables(group);
             }
             self.tables.keeper.repair_missed_changes();
         }
-        self.report_ring_dry_run();
-        self.ring_rules.report_whether_copies_left(guard);
+        self.report_kernel_support_for_ring();
+        self.ring_rules.report_if_passed_on_packets_went_out(guard);
         if let Some(error) = self.tables.report_refused_tables(&self.reporter) {
-            self.handle_refused_ring(&error, guard);
+            self.report_ring_nft_rules_refused(&error, guard);
         }
         let fence = &mut self.fence;
-        for (vip, is_open) in fence.take_open_states() {
+        for (vip, is_open) in fence.take_whether_vips_are_unblocked() {
             guard.handle(GuardEvent::FenceChecked(vip, is_open), now());
         }
         let was_removed = fence.should_reinstall_after_removal(is_fence_changed, now());
         let is_due = fence
-            .install_at()
+            .next_installation_time()
             .is_some_and(|install_at| now() >= install_at);
         if was_removed
             && !is_due
@@ -336,7 +343,7 @@ impl Firewall {
             self.reporter
                 .report_trouble("another program removed the fence; it is installed again".into());
         }
-        self.report_fence();
+        self.report_fence_status_if_changed();
     }
 }
 
@@ -353,8 +360,8 @@ fn fenced_vips(vips: &[GuardedVip], interfaces: &Interfaces) -> Vec<FencedVip> {
 
 /// Collects the state from which the ring's nftables rules are built: the VIPs that this node has
 /// without holding them, and those whose packets it passes on to another node.
-fn collect_ring_state(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
-    let mut tables = RingTables::default();
+fn collect_ring_rule_inputs(vips: &[GuardedVip], interfaces: &Interfaces) -> RingRuleInputs {
+    let mut tables = RingRuleInputs::default();
     for (at, vip) in VipIndex::enumerate(vips) {
         let addresses = vip.config.addresses.iter();
         let interface = interfaces.interface_of_vip(at);
@@ -366,14 +373,14 @@ fn collect_ring_state(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTable
                     IpAddr::V6(_) => None,
                 }));
         }
-        if vip.needs_ring_rules() {
+        if vip.needs_rules_to_pass_on_packets() {
             // A router spreads the clients of all ports.
             let is_closed = vip.is_hidden && !(vip.config.is_all_active && vip.config.is_routed);
             tables
                 .addresses
                 .extend(addresses.map(|address| RingAddress {
                     vip: *address,
-                    ring: vip.ring_position(),
+                    ring: vip.place_in_packet_passing_ring(),
                     is_hidden: vip.needs_hiding_from_arp(),
                     is_closed,
                     interface: interface.index(),
@@ -382,7 +389,7 @@ fn collect_ring_state(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTable
         }
     }
     if !tables.addresses.is_empty() {
-        tables.has_conntrack = conntrack_setting("nf_conntrack_count") > Some(0);
+        tables.has_conntrack = read_conntrack_sysctl("nf_conntrack_count") > Some(0);
         for link in interfaces.links.values() {
             tables.own_macs.insert(link.mac);
             tables.has_bridge |= link.is_bridge;

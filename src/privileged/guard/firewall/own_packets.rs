@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use crate::netlink::Version;
-use crate::netlink::nf_tables::{Batch, Family, OUTPUT, POSTROUTING, TableName};
+use crate::netlink::IpVersion;
+use crate::netlink::nf_tables::{Family, NftBatch, OUTPUT, POSTROUTING, TableName};
 use crate::netlink::rule::Header;
 use chinthe_config::options::PEER_PORT;
 use chinthe_wire::beacon;
@@ -22,8 +22,8 @@ const LIFETIME: Duration = Duration::from_secs(600);
 
 /// Builds the nftables table that detects SNAT of the messages between the nodes, and then exempts
 /// them from conntrack.
-pub(crate) fn build_snat_exemption_table(name: &TableName) -> Batch {
-    let mut batch = Batch::rewrite_of_rules(
+pub(crate) fn build_snat_exemption_table(name: &TableName) -> NftBatch {
+    let mut batch = NftBatch::rewrite_of_rules(
         Family::Inet,
         name,
         "keeps the host's NAT away from the messages between the nodes",
@@ -40,7 +40,7 @@ pub(crate) fn build_snat_exemption_table(name: &TableName) -> Batch {
         AFTER_SNAT,
         "finds messages with another source",
     );
-    for version in Version::ALL {
+    for version in IpVersion::ALL {
         let sources = version.name_with_version_suffix("sources");
         let changed = version.name_with_version_suffix("changed");
         batch.add_dynamic_set(&sources, version.address_and_port_key_type(), None);

@@ -80,19 +80,19 @@ use std::time::Duration;
 use crate::clock::now;
 use crate::guard::kernel::LOOPBACK;
 use crate::launcher::decoy::{UNUSED_PORT, tproxy_decoy_address};
-use crate::netlink::keeper::{Group, Keeper};
+use crate::netlink::keeper::{NftTableKeeper, TableGroup};
 use crate::netlink::nf_tables::{
-    Batch, Family, INPUT, OUTPUT, Operation, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME,
-    TYPE_MAC, TYPE_PROTOCOL, TableName, dump_elements, element, encode_as_one_transaction,
-    map_element, parse_element_keys,
+    Family, INPUT, NftBatch, OUTPUT, Operation, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME,
+    TYPE_MAC, TYPE_PROTOCOL, TableName, encode_as_one_transaction, map_element, parse_element_keys,
+    set_element, set_elements_dump_request,
 };
 use crate::netlink::renewal::expire_rules_unless_renewed;
 use crate::netlink::requests::PendingReply;
-use crate::netlink::rule::{Ct, Header, Meta, Rule, SOURCE_PORT, interface_name};
-use crate::netlink::{Attributes, Version, octets};
+use crate::netlink::rule::{Ct, Header, Meta, NftRule, SOURCE_PORT, padded_interface_name};
+use crate::netlink::{Attributes, IpVersion, octets};
 use chinthe_config::{ServedPorts, TUNNEL, Transport};
 use chinthe_core::Mac;
-use chinthe_core::guard::{Guard, GuardEvent, Part, Ring};
+use chinthe_core::guard::{Guard, GuardEvent, OptionalKernelFeature, Ring};
 use chinthe_wire::{path_check, spread_check};
 
 /// The netfilter hook for ARP packets that this machine sends (`NF_ARP_OUT`).
@@ -126,7 +126,8 @@ const LAST_TTL: u8 = 136;
 /// The range begins below [`LAST_TTL`] because, while the route to the next node changes, a copy
 /// can take the default route, where routers decrement its TTL too. If it then looked like a
 /// client's packet, it would circle forever.
-pub(crate) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [initial_ttl_for_steps(Ring::MAX_STEPS)]);
+pub(crate) const TTL_RANGE: ([u8; 1], [u8; 1]) =
+    ([129], [initial_ttl_for_ring_hops(Ring::MAX_STEPS)]);
 /// How long the ring's rules admit replies to a path check, with which this node tests whether a
 /// VIP's port is reachable. The check waits for 0.4 s at most.
 const CHECK_LIFETIME: Duration = Duration::from_secs(1);
@@ -138,14 +139,14 @@ const UDP_HEADER: u32 = 8;
 
 /// The TTL that the first node gives a packet which may be passed from node to node `steps` times.
 /// Each hop lowers it by one.
-pub(crate) const fn initial_ttl_for_steps(steps: u8) -> u8 {
+pub(crate) const fn initial_ttl_for_ring_hops(steps: u8) -> u8 {
     LAST_TTL.saturating_add(steps)
 }
 
 /// The state from which the ring's nftables tables are built. Their rules pass packets of unknown
 /// connections to the next node, and hide the addresses of VIPs that this node doesn't hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct RingTables {
+pub(crate) struct RingRuleInputs {
     /// The IPv4 addresses of VIPs that this node has without holding them, each with the sender
     /// address that replaces it in ARP requests.
     pub(crate) draining: Vec<(Ipv4Addr, Ipv4Addr)>,
@@ -172,7 +173,7 @@ pub(crate) struct RingAddress {
     pub(crate) ring: Ring,
     /// This node has the address without holding the VIP, so it must not answer ARP or ND for it.
     pub(crate) is_hidden: bool,
-    /// This node accepts new clients only at [`RingTables::served_ports`].
+    /// This node accepts new clients only at [`RingRuleInputs::served_ports`].
     pub(crate) is_closed: bool,
     /// The index of the VIP's interface on this node.
     pub(crate) interface: u32,
@@ -181,9 +182,9 @@ pub(crate) struct RingAddress {
 
 /// VIP addresses with their interface indexes, grouped by the MAC address of the node that their
 /// packets are passed on to, and by the number of hops in a full circle of the nodes.
-type Rings = BTreeMap<(Mac, u8), Vec<(IpAddr, u32)>>;
+type AddressesByNextNode = BTreeMap<(Mac, u8), Vec<(IpAddr, u32)>>;
 
-impl RingTables {
+impl RingRuleInputs {
     /// A state whose tables contain all kinds of rules and match no packet, to test whether the
     /// kernel accepts them.
     fn example_with_all_rules() -> Self {
@@ -203,14 +204,14 @@ impl RingTables {
                     is_hidden: true,
                     is_closed: false,
                     interface: LOOPBACK,
-                    interface_name: interface_name("lo"),
+                    interface_name: padded_interface_name("lo"),
                 })
                 .into(),
             ..Self::default()
         }
     }
 
-    fn addresses_in(&self, family: Family) -> impl Iterator<Item = &RingAddress> {
+    fn addresses_of_family(&self, family: Family) -> impl Iterator<Item = &RingAddress> {
         self.addresses
             .iter()
             .filter(move |address| address.vip.is_ipv6() == (family == Family::Ipv6))
@@ -220,16 +221,16 @@ impl RingTables {
         if family == Family::Arp {
             !self.draining.is_empty()
         } else {
-            self.addresses_in(family).next().is_some()
+            self.addresses_of_family(family).next().is_some()
         }
     }
 
     /// Groups the addresses whose packets are passed on, by the next node and the number of hops in
     /// a full circle. Only a change of this result needs new nftables rules; everything else is in
     /// sets.
-    fn group_by_next_node(&self, family: Family) -> Rings {
-        let mut rings = Rings::new();
-        for address in self.addresses_in(family) {
+    fn group_by_next_node(&self, family: Family) -> AddressesByNextNode {
+        let mut rings = AddressesByNextNode::new();
+        for address in self.addresses_of_family(family) {
             if let Some(next) = address.ring.next {
                 rings
                     .entry((next, address.ring.steps))
@@ -242,29 +243,29 @@ impl RingTables {
 
     /// Builds the batch that writes the ring's table of a family, or removes it if it is not
     /// needed. What changes often, such as `is_in_doubt`, is in sets, so that it needs no new rules.
-    fn build_table(&self, name: &TableName, family: Family, lifetime: Duration) -> Batch {
+    fn build_table(&self, name: &TableName, family: Family, lifetime: Duration) -> NftBatch {
         if !self.needs_table(family) {
-            return Batch::removal(family, name);
+            return NftBatch::removal(family, name);
         }
         if family == Family::Arp {
             return build_arp_hiding_table(name, self, lifetime);
         }
-        let version = Version::ALL[usize::from(family == Family::Ipv6)];
+        let version = IpVersion::ALL[usize::from(family == Family::Ipv6)];
         let rings = self.group_by_next_node(family);
         let comment = "the ring: packets of a VIP's connections go on to the node that has them";
-        let mut batch = Batch::rewrite_of_rules(family, name, comment);
+        let mut batch = NftBatch::rewrite_of_rules(family, name, comment);
         expire_rules_unless_renewed(&mut batch, lifetime);
-        add_sets(
+        add_ring_address_sets(
             &mut batch,
             version,
-            &self.addresses_in(family).collect::<Vec<_>>(),
+            &self.addresses_of_family(family).collect::<Vec<_>>(),
             &rings,
         );
-        let macs = self.own_macs.iter().map(|mac| element(&mac.0));
-        batch.add_fixed_set("own_macs", (TYPE_MAC, 6), macs);
+        let macs = self.own_macs.iter().map(|mac| set_element(&mac.0));
+        batch.add_non_expiring_set("own_macs", (TYPE_MAC, 6), macs);
         add_reply_suppression_chains(&mut batch, version);
         if !self.is_reduced {
-            add_closed_port_chains(&mut batch, version, &self.served_ports);
+            add_holder_only_port_chains(&mut batch, version, &self.served_ports);
             add_copy_to_next_node_chain(&mut batch, version, &rings, lifetime);
             add_path_check_chains(&mut batch, version);
             add_keep_or_pass_on_chains(&mut batch, version);
@@ -285,15 +286,16 @@ impl RingTables {
 
 /// An IPv4 nftables table with all kinds of rules that the ring needs to pass packets on to other
 /// nodes. It serves to probe the kernel's features, and matches no packet.
-pub(crate) fn example_ring_table(name: &TableName) -> Batch {
-    RingTables::example_with_all_rules().build_table(name, Family::Ipv4, CHECK_LIFETIME)
+pub(crate) fn example_ring_table(name: &TableName) -> NftBatch {
+    RingRuleInputs::example_with_all_rules().build_table(name, Family::Ipv4, CHECK_LIFETIME)
 }
 
 /// Builds a batch that tests whether the kernel supports the ring's rules: it adds a table with all
 /// kinds of them, and removes it in the same transaction.
-fn build_dry_run(family: Family) -> Batch {
+fn build_ring_rules_dry_run(family: Family) -> NftBatch {
     let name = TableName::new("chinthe_dry_run");
-    let mut batch = RingTables::example_with_all_rules().build_table(&name, family, CHECK_LIFETIME);
+    let mut batch =
+        RingRuleInputs::example_with_all_rules().build_table(&name, family, CHECK_LIFETIME);
     batch.add(Operation::RemoveTable, &Attributes::new());
     batch
 }
@@ -305,7 +307,7 @@ pub(crate) struct RingRules {
     /// How long the ring's nftables rules apply without a renewal.
     lifetime: Duration,
     /// The state from which the ring's nftables tables were last built.
-    installed: Option<RingTables>,
+    installed: Option<RingRuleInputs>,
     /// The pending dumps of the sets `copied` and `sent`, which show whether copies of packets were
     /// made and whether any left the host.
     dumps: Vec<(Family, [PendingReply; 2])>,
@@ -331,11 +333,14 @@ impl RingRules {
     /// Starts a dry run of the ring's rules, to see whether the kernel supports them.
     /// Does not wait. It runs at the guard's start, because loading the modules later would delay a
     /// takeover.
-    pub(crate) fn start_dry_run(&mut self, keeper: &Keeper) {
+    pub(crate) fn start_dry_run(&mut self, keeper: &NftTableKeeper) {
         // Try IPv6 separately and ignore the result: a kernel without IPv6 can still drain the IPv4
         // addresses.
-        keeper.requests.send(build_dry_run(Family::Ipv6).encode());
-        let needed = encode_as_one_transaction(&[Family::Arp, Family::Ipv4].map(build_dry_run));
+        keeper
+            .requests
+            .send(build_ring_rules_dry_run(Family::Ipv6).encode());
+        let needed =
+            encode_as_one_transaction(&[Family::Arp, Family::Ipv4].map(build_ring_rules_dry_run));
         self.dry_run = Some(keeper.requests.send(needed));
     }
 
@@ -350,8 +355,14 @@ impl RingRules {
 
     /// Builds the ring's nftables tables from `tables`, and lets `keeper` write them to the kernel.
     /// Returns false if the kernel has them already.
-    pub(crate) fn install_if_changed(&mut self, tables: RingTables, keeper: &mut Keeper) -> bool {
-        let is_refused = keeper.last_refusal(Group::Main(Part::Ring)).is_some();
+    pub(crate) fn install_if_changed(
+        &mut self,
+        tables: RingRuleInputs,
+        keeper: &mut NftTableKeeper,
+    ) -> bool {
+        let is_refused = keeper
+            .last_refusal(TableGroup::Main(OptionalKernelFeature::Ring))
+            .is_some();
         let is_needed = FAMILIES
             .into_iter()
             .any(|family| tables.needs_table(family));
@@ -360,7 +371,7 @@ impl RingRules {
         if self.installed.as_ref() == Some(&tables) && !(is_refused && is_needed) {
             return false;
         }
-        keeper.set_with_spare(Part::Ring, &self.table, |name| {
+        keeper.set_tables_and_spare_copies(OptionalKernelFeature::Ring, &self.table, |name| {
             FAMILIES
                 .map(|family| tables.build_table(name, family, self.lifetime))
                 .into()
@@ -371,29 +382,33 @@ impl RingRules {
 
     /// Renews the lifetime of the ring's tables, and updates the rules to `tables`. Does
     /// not wait for the kernel.
-    pub(crate) fn renew_and_query_copies(&mut self, tables: RingTables, keeper: &mut Keeper) {
+    pub(crate) fn renew_and_query_passed_on_packets(
+        &mut self,
+        tables: RingRuleInputs,
+        keeper: &mut NftTableKeeper,
+    ) {
         for family in [Family::Ipv4, Family::Ipv6] {
             if tables
-                .addresses_in(family)
+                .addresses_of_family(family)
                 .any(|address| address.ring.next.is_some())
             {
                 let dump = |set| {
                     keeper
                         .requests
-                        .send(dump_elements(family, &self.table, set))
+                        .send(set_elements_dump_request(family, &self.table, set))
                 };
                 self.dumps.push((family, ["copied", "sent"].map(dump)));
             }
         }
         if !self.install_if_changed(tables, keeper) {
-            keeper.renew_table_lifetimes(Part::Ring);
+            keeper.renew_table_lifetimes(OptionalKernelFeature::Ring);
         }
     }
 
     /// Reads the finished dumps of the nftables sets `copied` and `sent`, and reports to the
     /// guard's state machine whether the packets that were copied for the next node have left the
     /// host.
-    pub(crate) fn report_whether_copies_left(&mut self, guard: &mut Guard) {
+    pub(crate) fn report_if_passed_on_packets_went_out(&mut self, guard: &mut Guard) {
         let has_elements = |reply: io::Result<Vec<Vec<u8>>>| {
             Some(
                 reply
@@ -420,17 +435,21 @@ impl RingRules {
 
 /// Builds the ARP table that keeps other machines from learning that this node has the address of a
 /// VIP which it doesn't hold.
-fn build_arp_hiding_table(table: &TableName, tables: &RingTables, lifetime: Duration) -> Batch {
+fn build_arp_hiding_table(
+    table: &TableName,
+    tables: &RingRuleInputs,
+    lifetime: Duration,
+) -> NftBatch {
     let draining = &tables.draining;
-    let mut batch = Batch::rewrite_of_rules(
+    let mut batch = NftBatch::rewrite_of_rules(
         Family::Arp,
         table,
         "hides a VIP that this node has without holding it",
     );
     expire_rules_unless_renewed(&mut batch, lifetime);
-    let address = Version::IPV4.address;
-    let vips = draining.iter().map(|(vip, _)| element(&vip.octets()));
-    batch.add_fixed_set("draining", address, vips);
+    let address = IpVersion::IPV4.address;
+    let vips = draining.iter().map(|(vip, _)| set_element(&vip.octets()));
+    batch.add_non_expiring_set("draining", address, vips);
     let senders = draining
         .iter()
         .map(|(vip, sender)| map_element(&vip.octets(), &sender.octets()));
@@ -442,51 +461,51 @@ fn build_arp_hiding_table(table: &TableName, tables: &RingTables, lifetime: Dura
         0,
         "no ARP reply for the VIP, and no request from it",
     );
-    let reply = Rule::new().bytes_are(Header::Network, 6, &libc::ARPOP_REPLY.to_be_bytes());
-    let sender = |rule: Rule| rule.load(Header::Network, ARP_SENDER, 4, 0);
+    let reply = NftRule::new().bytes_are(Header::Network, 6, &libc::ARPOP_REPLY.to_be_bytes());
+    let sender = |rule: NftRule| rule.load(Header::Network, ARP_SENDER, 4, 0);
     batch.add_rule("output", &sender(reply).in_set("draining").drop());
     let request = if tables.is_reduced {
         // Reduced rules can't rewrite the sender, so they drop the request. The kernel repeats it
         // with another sender when the VIP is gone.
-        sender(Rule::new()).in_set("draining").drop()
+        sender(NftRule::new()).in_set("draining").drop()
     } else {
-        sender(Rule::new())
-            .look_up("senders")
-            .store(Header::Network, ARP_SENDER, 4)
+        sender(NftRule::new())
+            .look_up_in_named_map("senders")
+            .write_loaded_bytes_to_packet(Header::Network, ARP_SENDER, 4)
     };
     batch.add_rule("output", &request);
     batch
 }
 
 /// A rule that matches packets whose destination address is in `set`.
-fn match_destination_in_set(version: Version, set: &str) -> Rule {
-    version.load_destination(Rule::new()).in_set(set)
+fn match_destination_in_set(version: IpVersion, set: &str) -> NftRule {
+    version.load_destination(NftRule::new()).in_set(set)
 }
 
 /// A rule that matches Ethernet frames for another machine, which only cross a bridge of this one.
-fn match_bridged_frame_for_other_host() -> Rule {
-    let ethernet = Rule::new().meta_is(Meta::InputType, &libc::ARPHRD_ETHER.to_ne_bytes());
+fn match_bridged_frame_for_other_host() -> NftRule {
+    let ethernet = NftRule::new().meta_is(Meta::InputType, &libc::ARPHRD_ETHER.to_ne_bytes());
     ethernet.load(Header::Link, 0, 6, 0).not_in_set("own_macs")
 }
 
 /// A rule that keeps the packets of connections with NAT on this node, such as those of its
 /// containers. Their sources are not translated yet, so no socket on any node fits them.
-fn accept_natted_connections() -> Rule {
-    let translated = Rule::new().ct_has(Ct::Status, IPS_NAT_MASK);
+fn accept_natted_connections() -> NftRule {
+    let translated = NftRule::new().ct_has(Ct::Status, IPS_NAT_MASK);
     translated
         .accept()
         .with_comment("this node translates the connection")
 }
 
 /// Continues `rule` for a packet from another machine, which has not arrived on `lo`.
-fn only_not_from_loopback(rule: Rule) -> Rule {
+fn only_not_from_loopback(rule: NftRule) -> NftRule {
     rule.load_meta(Meta::InputInterface, 0)
-        .differs_from(&interface_name("lo"))
+        .differs_from(&padded_interface_name("lo"))
 }
 
 /// Loads the packet's destination address and input interface, as a key for the sets `places` and
 /// `admitted`.
-fn load_destination_and_interface(version: Version, rule: Rule) -> Rule {
+fn load_destination_and_interface(version: IpVersion, rule: NftRule) -> NftRule {
     version
         .load_destination(rule)
         .load_meta(Meta::InputInterface, version.register_after_address())
@@ -494,7 +513,7 @@ fn load_destination_and_interface(version: Version, rule: Rule) -> Rule {
 
 /// Continues `rule` for a packet from an interface that the host's firewall may block: not the
 /// VIP's own interface, and none on which the firewall has admitted a client of the VIP.
-fn only_from_unadmitted_interface(version: Version, rule: Rule) -> Rule {
+fn only_from_unadmitted_interface(version: IpVersion, rule: NftRule) -> NftRule {
     let elsewhere =
         load_destination_and_interface(version, only_not_from_loopback(rule)).not_in_set("places");
     load_destination_and_interface(version, elsewhere).not_in_set("admitted")
@@ -502,22 +521,23 @@ fn only_from_unadmitted_interface(version: Version, rule: Rule) -> Rule {
 
 /// Continues `rule` for a packet whose TTL shows that the nodes are passing it around their ring,
 /// and that it has not made a full circle yet.
-fn only_with_ring_hops_left(version: Version, rule: Rule) -> Rule {
+fn only_with_ring_hops_left(version: IpVersion, rule: NftRule) -> NftRule {
     version.load_ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1)
 }
 
 /// Adds the chains that decide whether a packet stays on this node or is passed on to the next node
 /// of the ring.
-fn add_keep_or_pass_on_chains(batch: &mut Batch, version: Version) {
+fn add_keep_or_pass_on_chains(batch: &mut NftBatch, version: IpVersion) {
     let is_back = |rule| {
         version
             .load_ttl(rule)
             .within(&TTL_RANGE.0, &[LAST_TTL])
             .with_comment("after a full circle")
     };
-    let copy = Rule::new().jump("copy");
-    let pass_on = Rule::new().jump("pass_on");
-    let connection = Rule::new().only_to_transparent_connection(version.family.into(), UNUSED_PORT);
+    let copy = NftRule::new().jump("copy");
+    let pass_on = NftRule::new().jump("pass_on");
+    let connection =
+        NftRule::new().only_to_transparent_connection(version.family.into(), UNUSED_PORT);
     let keep = connection
         .jump("keep")
         .with_comment("tproxy only looks for a connection of the proxy");
@@ -530,7 +550,7 @@ fn add_keep_or_pass_on_chains(batch: &mut Batch, version: Version) {
         "pass_on",
         &[
             copy.clone(),
-            only_with_ring_hops_left(version, Rule::new()).drop(),
+            only_with_ring_hops_left(version, NftRule::new()).drop(),
         ],
     );
 
@@ -538,11 +558,11 @@ fn add_keep_or_pass_on_chains(batch: &mut Batch, version: Version) {
         "keep",
         "all but TIME_WAIT: the client may use that port again on another node",
     );
-    let established = Rule::new()
+    let established = NftRule::new()
         .only_to_full_socket()
         .accept()
         .with_comment("an established connection");
-    let half_open = Rule::new()
+    let half_open = NftRule::new()
         .only_to_socket_of_program()
         .accept()
         .with_comment("a half-open connection");
@@ -555,7 +575,7 @@ fn add_keep_or_pass_on_chains(batch: &mut Batch, version: Version) {
     let doubted = is_back(match_destination_in_set(version, "doubted"))
         .drop()
         .with_comment("the ring has just changed: no reset yet");
-    let listener = Rule::new()
+    let listener = NftRule::new()
         .only_to_transparent_socket()
         .jump("pass_on")
         .with_comment("a listener of the proxy");
@@ -564,7 +584,7 @@ fn add_keep_or_pass_on_chains(batch: &mut Batch, version: Version) {
         &[
             keep.clone(),
             doubted,
-            is_back(Rule::new()).accept(),
+            is_back(NftRule::new()).accept(),
             listener,
         ],
     );
@@ -574,22 +594,25 @@ fn add_keep_or_pass_on_chains(batch: &mut Batch, version: Version) {
         "a packet that may be for any node stays, and the next one gets a copy",
     );
     let done = version
-        .set_ttl(Rule::new(), LAST_TTL)
+        .set_ttl(NftRule::new(), LAST_TTL)
         .accept()
         .with_comment("no second copy by the spare table");
-    batch.add_rules("share", &[is_back(Rule::new()).accept(), copy, done]);
+    batch.add_rules("share", &[is_back(NftRule::new()).accept(), copy, done]);
 
     batch.add_chain(
         "unknown",
         "TCP repeats a packet that no node has a conntrack entry for",
     );
-    batch.add_rules("unknown", &[is_back(Rule::new()).drop(), pass_on.clone()]);
+    batch.add_rules(
+        "unknown",
+        &[is_back(NftRule::new()).drop(), pass_on.clone()],
+    );
 
     batch.add_chain(
         "unclaimed",
         "pass on the packets of connections that no program on this node has",
     );
-    let to_decoy = Rule::new()
+    let to_decoy = NftRule::new()
         .only_tcp()
         .tproxy_to(tproxy_decoy_address(version));
     let rules = [
@@ -598,7 +621,7 @@ fn add_keep_or_pass_on_chains(batch: &mut Batch, version: Version) {
             .jump("pass_on")
             .with_comment("tproxy finds this listener only if there is no connection"),
         established,
-        Rule::new()
+        NftRule::new()
             .only_to_socket()
             .jump("share")
             .with_comment("half-open or in TIME_WAIT, which look alike"),
@@ -608,12 +631,17 @@ fn add_keep_or_pass_on_chains(batch: &mut Batch, version: Version) {
 }
 
 /// Adds the ring's base chains, which hook into prerouting and input.
-fn add_base_chains(batch: &mut Batch, version: Version, has_conntrack: bool, lifetime: Duration) {
+fn add_base_chains(
+    batch: &mut NftBatch,
+    version: IpVersion,
+    has_conntrack: bool,
+    lifetime: Duration,
+) {
     let in_ring = match_destination_in_set(version, "passed_on");
     let own_check = version.load_ttl(
         in_ring
             .clone()
-            .meta_is(Meta::InputInterface, &interface_name("lo")),
+            .meta_is(Meta::InputInterface, &padded_interface_name("lo")),
     );
     let own_check = own_check.within(&[path_check::HOP_LIMIT], &[path_check::HOP_LIMIT_TO_NEXT]);
     let too_big = (0..).zip(version.too_big).fold(
@@ -632,7 +660,7 @@ fn add_base_chains(batch: &mut Batch, version: Version, has_conntrack: bool, lif
     let rules = [
         crossing.clone(),
         own_check.jump("own_check"),
-        only_not_from_loopback(version.load_source(Rule::new()).in_set("passed_on"))
+        only_not_from_loopback(version.load_source(NftRule::new()).in_set("passed_on"))
             .jump("check_reply"),
         only_not_from_loopback(in_ring.clone().only_syn()).jump("returned_check"),
         only_not_from_loopback(in_ring.clone().only_udp()).jump("returned_check"),
@@ -665,7 +693,7 @@ fn add_base_chains(batch: &mut Batch, version: Version, has_conntrack: bool, lif
 
     // Match only packets that arrive on the VIP's own interface, as those of the ring do. Packets
     // from other networks are left alone, because this node may be their router.
-    let on_its_interface = load_destination_and_interface(version, Rule::new()).in_set("places");
+    let on_its_interface = load_destination_and_interface(version, NftRule::new()).in_set("places");
     let from_client = version
         .load_ttl(in_ring.clone())
         .outside(&TTL_RANGE.0, &TTL_RANGE.1);
@@ -724,7 +752,7 @@ fn add_base_chains(batch: &mut Batch, version: Version, has_conntrack: bool, lif
 /// The replies of another node to a guest cross the bridge. A stateful firewall drops them unless
 /// conntrack has also seen the guest's packets, so these are passed on only after conntrack. And
 /// Docker's DNAT takes every frame for a local address, which a hidden VIP is.
-fn add_bridge_chains(batch: &mut Batch, version: Version, proxied: Rule) {
+fn add_bridge_chains(batch: &mut NftBatch, version: IpVersion, proxied: NftRule) {
     batch.add_filter_chain(
         "tracked",
         PREROUTING,
@@ -754,7 +782,7 @@ fn add_bridge_chains(batch: &mut Batch, version: Version, proxied: Rule) {
 
 /// Adds the chains that suppress replies of this node: TCP resets while another node may have the
 /// connection, and echo replies and neighbour advertisements for a VIP that it doesn't hold.
-fn add_reply_suppression_chains(batch: &mut Batch, version: Version) {
+fn add_reply_suppression_chains(batch: &mut NftBatch, version: IpVersion) {
     batch.add_filter_chain(
         "postrouting",
         POSTROUTING,
@@ -762,7 +790,7 @@ fn add_reply_suppression_chains(batch: &mut Batch, version: Version) {
         "after the host's firewall",
     );
     let reset = version
-        .load_source(Rule::new().only_reset_without_ack())
+        .load_source(NftRule::new().only_reset_without_ack())
         .in_set("doubted");
     batch.add_rule(
         "postrouting",
@@ -778,7 +806,7 @@ fn add_reply_suppression_chains(batch: &mut Batch, version: Version) {
         "hides a VIP that this node has without holding it",
     );
     let from_hidden = version
-        .load_source(Rule::new())
+        .load_source(NftRule::new())
         .in_set("hidden")
         .protocol_is(version.icmp);
     let echo_reply = from_hidden
@@ -787,7 +815,7 @@ fn add_reply_suppression_chains(batch: &mut Batch, version: Version) {
     let on_link = version.load_source(echo_reply).in_set("on_link");
     let to_network = on_link
         .load_meta(Meta::OutputInterface, 0)
-        .differs_from(&interface_name("lo"));
+        .differs_from(&padded_interface_name("lo"));
     batch.add_rule(
         "output",
         &to_network
@@ -809,13 +837,13 @@ fn add_reply_suppression_chains(batch: &mut Batch, version: Version) {
 /// holder, while this node has the VIP's address without holding it. Such clients run on the node
 /// or in its containers, or have a stale entry in their ARP cache. The chains run before DNAT, so
 /// they also cover the published ports of containers.
-fn add_closed_port_chains(batch: &mut Batch, version: Version, served: &[ServedPorts]) {
+fn add_holder_only_port_chains(batch: &mut NftBatch, version: IpVersion, served: &[ServedPorts]) {
     batch.add_chain("served", "the ports of services, and local_ports");
     for ports in served
         .iter()
         .filter(|ports| version.is_version_of(ports.first.ip()))
     {
-        let transport = Rule::new().protocol_is(ports.transport.number());
+        let transport = NftRule::new().protocol_is(ports.transport.number());
         batch.add_rule(
             "served",
             &version.only_to_ports(transport.clone(), ports).accept(),
@@ -836,16 +864,18 @@ fn add_closed_port_chains(batch: &mut Batch, version: Version, served: &[ServedP
         match_destination_in_set(version, "closed").only_first_syn(),
         datagram,
     ];
-    let served = Rule::new().jump("served");
+    let served = NftRule::new().jump("served");
     // The rules outlast the addresses by a moment, in which own clients reach the holder again.
-    let local = Rule::new().only_to_this_host();
+    let local = NftRule::new().only_to_this_host();
     let refusals = [
         local.clone().only_tcp().reject(),
         local.reject_by_icmp(version),
     ];
     let stale = [
-        version.load_destination(Rule::new()).not_in_set("on_link"),
-        load_destination_and_interface(version, Rule::new()).in_set("places"),
+        version
+            .load_destination(NftRule::new())
+            .not_in_set("on_link"),
+        load_destination_and_interface(version, NftRule::new()).in_set("places"),
     ];
     let stale = stale.map(|rule| {
         rule.drop()
@@ -854,7 +884,7 @@ fn add_closed_port_chains(batch: &mut Batch, version: Version, served: &[ServedP
     let comment = "only the holder serves the other ports";
     batch.add_chain("closed", comment);
     // With `br_netfilter`, the replies of the spread check get here before their own rule.
-    let check = Rule::new()
+    let check = NftRule::new()
         .only_udp()
         .destination_port_is(spread_check::PORT);
     batch.add_rules(
@@ -880,7 +910,7 @@ fn add_closed_port_chains(batch: &mut Batch, version: Version, served: &[ServedP
 
 /// Adds the chains that send this node's path checks out although it has the VIP's address itself,
 /// and let their replies in.
-fn add_path_check_chains(batch: &mut Batch, version: Version) {
+fn add_path_check_chains(batch: &mut NftBatch, version: IpVersion) {
     let (kind, length) = version.connection_key_type();
     let key = (kind << 6 | TYPE_PROTOCOL, length + 4);
     batch.add_dynamic_set("checks", key, None);
@@ -888,10 +918,10 @@ fn add_path_check_chains(batch: &mut Batch, version: Version) {
     // service, then the protocol. In a reply, source and destination are swapped.
 
     let reply = version.load_source_and_port(
-        version.load_destination_and_port(Rule::new(), 0),
+        version.load_destination_and_port(NftRule::new(), 0),
         length / 8,
     );
-    let with_protocol = |ends: Rule| ends.load_meta(Meta::IpProtocol, length / 4);
+    let with_protocol = |ends: NftRule| ends.load_meta(Meta::IpProtocol, length / 4);
     let deliver = |ends| {
         let running = with_protocol(ends).in_set("checks").only_to_this_host();
         version
@@ -900,21 +930,21 @@ fn add_path_check_chains(batch: &mut Batch, version: Version) {
             .drop()
     };
 
-    let with_ttl = |ttl| version.load_ttl(Rule::new()).within(&[ttl], &[ttl]);
+    let with_ttl = |ttl| version.load_ttl(NftRule::new()).within(&[ttl], &[ttl]);
     let far_away = octets(spread_check::foreign_address(version.any_address()));
     batch.add_chain(
         "own_check",
         "this node's path check has to leave, although the VIP is a local address",
     );
     let rules = [
-        with_protocol(version.load_connection(Rule::new()))
+        with_protocol(version.load_connection(NftRule::new()))
             .add_or_renew_in_set("checks", CHECK_LIFETIME),
         with_ttl(path_check::HOP_LIMIT_TO_NEXT).jump("copy"),
         with_ttl(path_check::HOP_LIMIT)
             .load_bytes(&far_away)
             .dup_towards_loaded_address()
             .with_comment("along the default route"),
-        Rule::new().drop(),
+        NftRule::new().drop(),
     ];
     batch.add_rules("own_check", &rules);
 
@@ -929,7 +959,7 @@ fn add_path_check_chains(batch: &mut Batch, version: Version) {
     // itself answers that datagram. The TTL has to be below that of a new check, or the copy would
     // be sent out again.
     let returned = version
-        .load_ttl(Rule::new())
+        .load_ttl(NftRule::new())
         .outside(&[path_check::HOP_LIMIT], &[u8::MAX]);
     let udp_length = UDP_HEADER as u16 + path_check::QUESTION.len() as u16;
     let datagram = returned.clone().only_udp();
@@ -950,7 +980,12 @@ fn add_path_check_chains(batch: &mut Batch, version: Version) {
     }
 }
 
-fn add_sets(batch: &mut Batch, version: Version, addresses: &[&RingAddress], rings: &Rings) {
+fn add_ring_address_sets(
+    batch: &mut NftBatch,
+    version: IpVersion,
+    addresses: &[&RingAddress],
+    rings: &AddressesByNextNode,
+) {
     let mut add = |name, has: fn(&RingAddress) -> bool| {
         let vips = version.address_set_elements(
             addresses
@@ -958,7 +993,7 @@ fn add_sets(batch: &mut Batch, version: Version, addresses: &[&RingAddress], rin
                 .filter(|address| has(address))
                 .map(|address| address.vip),
         );
-        batch.add_fixed_set(name, version.address, vips);
+        batch.add_non_expiring_set(name, version.address, vips);
     };
     add("moved", |_| true);
     add("passed_on", |address| address.ring.next.is_some());
@@ -966,37 +1001,37 @@ fn add_sets(batch: &mut Batch, version: Version, addresses: &[&RingAddress], rin
     add("hidden", |address| address.is_hidden);
     add("closed", |address| address.is_closed);
     add("on_link", |address| {
-        address.interface_name != interface_name(TUNNEL)
+        address.interface_name != padded_interface_name(TUNNEL)
     });
     let (kind, length) = version.address;
     let place = (kind << 6 | TYPE_INTERFACE_NAME, length + 16);
     batch.add_dynamic_set("admitted", place, None);
     let places = addresses
         .iter()
-        .map(|address| element(&[&octets(address.vip)[..], &address.interface_name].concat()));
-    batch.add_fixed_set("places", place, places);
+        .map(|address| set_element(&[&octets(address.vip)[..], &address.interface_name].concat()));
+    batch.add_non_expiring_set("places", place, places);
     for set in ["sent", "copied"] {
         batch.add_dynamic_set(set, version.address, None);
     }
     for (number, addresses) in rings.values().enumerate() {
         let vips = version.address_set_elements(addresses.iter().map(|(vip, _)| *vip));
-        batch.add_fixed_set(&format!("ring{number}"), version.address, vips);
+        batch.add_non_expiring_set(&format!("ring{number}"), version.address, vips);
     }
 }
 
 /// Adds the chain `copy`, which sends a copy of the packet to the next node. The kernel subtracts
 /// one from its TTL.
 fn add_copy_to_next_node_chain(
-    batch: &mut Batch,
-    version: Version,
-    rings: &Rings,
+    batch: &mut NftBatch,
+    version: IpVersion,
+    rings: &AddressesByNextNode,
     lifetime: Duration,
 ) {
     batch.add_chain(
         "copy",
         "send a copy to the next node of the ring; the TTL counts the steps",
     );
-    let broadcast = Rule::new()
+    let broadcast = NftRule::new()
         .load_meta(Meta::PacketType, 0)
         .differs_from(&[libc::PACKET_HOST]);
     batch.add_rule(
@@ -1005,7 +1040,8 @@ fn add_copy_to_next_node_chain(
             .drop()
             .with_comment("each node would start a circle"),
     );
-    let forged = only_from_unadmitted_interface(version, Rule::new()).only_without_reverse_path();
+    let forged =
+        only_from_unadmitted_interface(version, NftRule::new()).only_without_reverse_path();
     batch.add_rule(
         "copy",
         &forged
@@ -1016,11 +1052,11 @@ fn add_copy_to_next_node_chain(
         let to_vip = || match_destination_in_set(version, &format!("ring{number}"));
         let from_client = version
             .load_ttl(to_vip())
-            .outside(&TTL_RANGE.0, &[initial_ttl_for_steps(steps)]);
+            .outside(&TTL_RANGE.0, &[initial_ttl_for_ring_hops(steps)]);
         batch.add_rule(
             "copy",
             &version
-                .set_ttl(from_client, initial_ttl_for_steps(steps))
+                .set_ttl(from_client, initial_ttl_for_ring_hops(steps))
                 .with_comment("one full circle at most"),
         );
 
@@ -1037,7 +1073,7 @@ fn add_copy_to_next_node_chain(
             interface,
         );
         let copy = hop
-            .look_up_in(interfaces, interface)
+            .look_up_in_anonymous_map(interfaces, interface)
             .dup_to_neighbour(interface);
         batch.add_rule(
             "copy",

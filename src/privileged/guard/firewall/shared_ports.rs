@@ -5,9 +5,9 @@
 //! ring all see the VIP and its port. Without the proxy's listener the rules have no effect, so
 //! those of a killed guard do no harm.
 
-use crate::netlink::nf_tables::{Batch, Family, OUTPUT, PREROUTING, TableName};
+use crate::netlink::nf_tables::{Family, NftBatch, OUTPUT, PREROUTING, TableName};
 use crate::netlink::rule::Header;
-use crate::netlink::{Version, octets};
+use crate::netlink::{IpVersion, octets};
 use chinthe_config::{SharedPort, Transport};
 
 /// A chain priority that runs before conntrack, and before the rules of the ring, which look for
@@ -16,8 +16,8 @@ const PRIORITY: i32 = -320;
 
 /// Builds the nftables table that diverts the clients of `ports` to the proxy's listeners. Each is
 /// a VIP's port at which another program listens on all addresses.
-pub(crate) fn build_shared_ports_table(name: &TableName, ports: &[SharedPort]) -> Batch {
-    let mut batch = Batch::rewrite_of_rules(
+pub(crate) fn build_shared_ports_table(name: &TableName, ports: &[SharedPort]) -> NftBatch {
+    let mut batch = NftBatch::rewrite_of_rules(
         Family::Inet,
         name,
         "share_port: the proxy serves a VIP's port that another program listens on",
@@ -37,7 +37,7 @@ pub(crate) fn build_shared_ports_table(name: &TableName, ports: &[SharedPort]) -
     for port in ports {
         let vip = port.address;
         let listener = port.listener();
-        let version = Version::of(vip.ip());
+        let version = IpVersion::of(vip.ip());
         let with_vip_at = |offset| {
             let rule =
                 version

@@ -4,36 +4,38 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use crate::guard::reporter::Reporter;
-use crate::netlink::keeper::{Group, Keeper};
-use crate::netlink::nf_tables::{Batch, Family, TableName};
-use chinthe_core::guard::Part;
+use crate::netlink::keeper::{NftTableKeeper, TableGroup};
+use crate::netlink::nf_tables::{Family, NftBatch, TableName};
+use chinthe_core::guard::OptionalKernelFeature;
 
 /// The guard's features that have one nftables table each: the feature, the table's family, the
 /// suffix of its name, and what an error message calls its rules.
 #[rustfmt::skip]
-const PARTS: [(Part, Family, &str, &str); 5] = [
-    (Part::Clients, Family::Inet, "clients", "finding the clients of local ports"),
-    (Part::SharedPorts, Family::Inet, "ports", "shared ports"),
-    (Part::TunnelRules, Family::Inet, "tunnel", "the tunnel"),
-    (Part::OwnPackets, Family::Inet, "messages", "the messages between the nodes"),
-    (Part::Spreading, Family::Netdev, "spread", "passing packets on"),
+const PARTS: [(OptionalKernelFeature, Family, &str, &str); 5] = [
+    (OptionalKernelFeature::Clients, Family::Inet, "clients", "finding the clients of local ports"),
+    (OptionalKernelFeature::SharedPorts, Family::Inet, "ports", "shared ports"),
+    (OptionalKernelFeature::TunnelRules, Family::Inet, "tunnel", "the tunnel"),
+    (OptionalKernelFeature::OwnPackets, Family::Inet, "messages", "the messages between the nodes"),
+    (OptionalKernelFeature::Spreading, Family::Netdev, "spread", "passing packets on"),
 ];
 
 /// All nftables tables of the guard except the fence.
-pub(crate) struct Tables {
+pub(crate) struct GuardNftTables {
     instance: TableName,
-    pub(crate) keeper: Keeper,
+    pub(crate) keeper: NftTableKeeper,
 }
 
-fn table_description(part: Part) -> Option<(Part, Family, &'static str, &'static str)> {
+fn table_description(
+    part: OptionalKernelFeature,
+) -> Option<(OptionalKernelFeature, Family, &'static str, &'static str)> {
     PARTS.into_iter().find(|(known, ..)| *known == part)
 }
 
-impl Tables {
+impl GuardNftTables {
     /// Opens the netlink connection for the guard's nftables tables. Nothing is changed in the
     /// kernel yet.
     pub(crate) fn open(instance: u8, spare_owner: Option<OwnedFd>) -> Self {
-        let mut keeper = Keeper::open();
+        let mut keeper = NftTableKeeper::open();
         keeper.set_spare_table_owner(spare_owner);
         Self {
             instance: TableName::of_instance(instance),
@@ -41,7 +43,7 @@ impl Tables {
         }
     }
 
-    pub(crate) fn table_name(&self, part: Part) -> TableName {
+    pub(crate) fn table_name(&self, part: OptionalKernelFeature) -> TableName {
         match table_description(part) {
             Some((.., suffix, _)) => self.instance.with_suffix(suffix),
             None => self.instance.clone(),
@@ -50,11 +52,15 @@ impl Tables {
 
     /// Installs `content` as the nftables table of the feature `part`. `None` removes the table,
     /// even one that an earlier guard has left.
-    pub(crate) fn install_or_remove(&mut self, part: Part, content: Option<Batch>) {
+    pub(crate) fn install_or_remove(
+        &mut self,
+        part: OptionalKernelFeature,
+        content: Option<NftBatch>,
+    ) {
         let family = table_description(part).map_or(Family::Inet, |(_, family, ..)| family);
-        let table = content.unwrap_or_else(|| Batch::removal(family, &self.table_name(part)));
+        let table = content.unwrap_or_else(|| NftBatch::removal(family, &self.table_name(part)));
         self.keeper
-            .set_desired_tables(Group::Main(part), vec![table]);
+            .set_desired_tables(TableGroup::Main(part), vec![table]);
     }
 
     /// Keeps the forwarder's table out of the kernel if no service has `forward = "kernel"`. Such a
@@ -62,10 +68,12 @@ impl Tables {
     /// a proxied service.
     pub(crate) fn remove_forwarding_table_if_unused(&mut self, has_forwarder: bool) {
         if has_forwarder {
-            self.keeper
-                .set_desired_tables(Group::Main(Part::Forwarding), Vec::new());
+            self.keeper.set_desired_tables(
+                TableGroup::Main(OptionalKernelFeature::Forwarding),
+                Vec::new(),
+            );
         } else {
-            self.install_or_remove(Part::Forwarding, None);
+            self.install_or_remove(OptionalKernelFeature::Forwarding, None);
         }
     }
 
@@ -77,8 +85,8 @@ impl Tables {
             match table_description(part) {
                 // Most hosts don't need this table, and the missing fence shows already that the
                 // kernel has no `nf_tables`.
-                Some((Part::OwnPackets, ..)) if self.keeper.changes.is_none() => {}
-                Some((.., purpose)) => reporter.report_rules_result(part, purpose, error),
+                Some((OptionalKernelFeature::OwnPackets, ..)) if self.keeper.changes.is_none() => {}
+                Some((.., purpose)) => reporter.report_nftables_write_result(part, purpose, error),
                 None => ring_error = error,
             }
         }

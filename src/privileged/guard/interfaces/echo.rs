@@ -22,7 +22,7 @@ const MAX_PACKET: usize = 60 + HEADER;
 const MAX_READS: usize = 256;
 
 /// The sockets for ICMP on one interface. Needs `CAP_NET_RAW`.
-pub(crate) struct Echo {
+pub(crate) struct PingSockets {
     ipv4: Socket,
     /// `None` if the interface has no IPv6 VIP, or the kernel no IPv6.
     ipv6: Option<Socket>,
@@ -38,7 +38,7 @@ fn open_similar_raw_socket(other: &Socket) -> io::Result<Socket> {
     Ok(socket)
 }
 
-impl Echo {
+impl PingSockets {
     pub(crate) fn open(interface: &str, with_ipv6: bool) -> io::Result<Self> {
         let open = |domain, protocol| {
             let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;

@@ -25,18 +25,18 @@ pub(super) fn neighbour_discovery_filter() -> [SockFilter; 10] {
     const SOLICITATION: u32 = 135;
     const ADVERTISEMENT: u32 = 136;
     [
-        load(BPF_B, 6),
-        skip_unless(ICMPV6, 7),
-        load(BPF_B, 40),
-        skip_unless(ADVERTISEMENT, 1),
-        accept(MAX_PACKET as u32),
-        skip_unless(SOLICITATION, 3),
+        bpf_load(BPF_B, 6),
+        bpf_skip_unless_equal(ICMPV6, 7),
+        bpf_load(BPF_B, 40),
+        bpf_skip_unless_equal(ADVERTISEMENT, 1),
+        bpf_accept(MAX_PACKET as u32),
+        bpf_skip_unless_equal(SOLICITATION, 3),
         // To recognize the unspecified source address, its first four bytes are enough: no other
         // address on the local network begins with four zeros.
-        load(BPF_W, 8),
-        skip_unless(0, 1),
-        accept(MAX_PACKET as u32),
-        accept(0),
+        bpf_load(BPF_W, 8),
+        bpf_skip_unless_equal(0, 1),
+        bpf_accept(MAX_PACKET as u32),
+        bpf_accept(0),
     ]
 }
 
@@ -46,16 +46,19 @@ pub(super) fn arp_filter_for_addresses(addresses: &[IpAddr]) -> Vec<SockFilter> 
     // Load the sender's address. If it is 0.0.0.0, the packet is a probe, so compare the target's
     // address instead.
     let mut filter = vec![
-        load(BPF_W, ARP_SENDER),
-        skip_unless(0, 1),
-        load(BPF_W, ARP_TARGET),
+        bpf_load(BPF_W, ARP_SENDER),
+        bpf_skip_unless_equal(0, 1),
+        bpf_load(BPF_W, ARP_TARGET),
     ];
     for address in addresses {
         if let IpAddr::V4(address) = address {
-            filter.extend([skip_unless(address.to_bits(), 1), accept(MAX_PACKET as u32)]);
+            filter.extend([
+                bpf_skip_unless_equal(address.to_bits(), 1),
+                bpf_accept(MAX_PACKET as u32),
+            ]);
         }
     }
-    filter.push(accept(0));
+    filter.push(bpf_accept(0));
     if filter.len() > 2 * MAX_ADDRESSES + 4 {
         Vec::new()
     } else {
@@ -64,18 +67,18 @@ pub(super) fn arp_filter_for_addresses(addresses: &[IpAddr]) -> Vec<SockFilter> 
 }
 
 /// The BPF instruction that loads a byte (`BPF_B`) or four bytes (`BPF_W`) of the packet.
-fn load(size: u32, offset: u32) -> SockFilter {
+fn bpf_load(size: u32, offset: u32) -> SockFilter {
     SockFilter::new((BPF_LD | size | BPF_ABS) as u16, 0, 0, offset)
 }
 
 /// The BPF instruction that skips the next `count` instructions, unless the loaded number is
 /// `value`.
-fn skip_unless(value: u32, count: u8) -> SockFilter {
+fn bpf_skip_unless_equal(value: u32, count: u8) -> SockFilter {
     SockFilter::new((BPF_JMP | BPF_JEQ | BPF_K) as u16, 0, count, value)
 }
 
 /// The BPF instruction that accepts the first `length` bytes of the packet. Zero drops it.
-fn accept(length: u32) -> SockFilter {
+fn bpf_accept(length: u32) -> SockFilter {
     SockFilter::new((BPF_RET | BPF_K) as u16, 0, 0, length)
 }
 

@@ -12,13 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use self::echo::Echo;
-use self::neighbours::Neighbours;
+use self::echo::PingSockets;
+use self::neighbours::ArpNdSockets;
 use crate::clock::now;
 use crate::guard::kernel::{InterfaceAddress, InterfaceEvent, Kernel, Link};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::{KernelError, Reporter, and_n_more_suffix};
-use crate::netlink::rule::interface_name;
+use crate::netlink::rule::padded_interface_name;
 use chinthe_config::TUNNEL;
 use chinthe_core::guard::{GuardVip, InterfaceIndex, Report, VipIndex, VipReport};
 use chinthe_core::{LinkState, Mac, Time};
@@ -58,12 +58,12 @@ pub(crate) struct OpenInterface {
     pub(crate) link: Link,
     /// The interface's addresses except VIPs.
     own: Vec<InterfaceAddress>,
-    pub(crate) neighbours: Neighbours,
-    pub(crate) echo: Echo,
+    pub(crate) neighbours: ArpNdSockets,
+    pub(crate) echo: PingSockets,
 }
 
 /// How a network interface has changed since the guard last read its state from the kernel.
-pub(crate) struct Update {
+pub(crate) struct InterfaceChange {
     /// The index of the interface that had this name before the update.
     pub(crate) former_index: u32,
     /// The configured name now belongs to another interface, or the interface's MAC address has
@@ -127,7 +127,7 @@ impl Interface {
     /// The interface's primary name, padded for nftables rules. The configuration may use an
     /// alternative name, which rules don't match.
     pub(crate) fn name_for_nftables(&self) -> [u8; 16] {
-        interface_name(
+        padded_interface_name(
             self.open
                 .as_ref()
                 .map_or(&self.name, |open| &open.link.name),
@@ -289,9 +289,9 @@ fn is_routable_ipv6(address: IpAddr) -> bool {
 
 impl OpenInterface {
     fn new(name: &str, link: Link, vips: &[IpAddr]) -> Result<Self, KernelError> {
-        let neighbours = Neighbours::open(link.index, vips);
+        let neighbours = ArpNdSockets::open(link.index, vips);
         let neighbours = neighbours.map_err(KernelError::for_action("open a packet socket"))?;
-        let echo = Echo::open(name, vips.iter().any(IpAddr::is_ipv6));
+        let echo = PingSockets::open(name, vips.iter().any(IpAddr::is_ipv6));
         let echo = echo.map_err(KernelError::for_action("open a raw socket"))?;
         Ok(Self {
             link,
@@ -389,7 +389,7 @@ impl Interfaces {
         VipIndex::all(&self.vips).filter(move |vip| self.vips[*vip].interface == interface)
     }
 
-    pub(crate) fn vip_with(&self, address: IpAddr) -> Option<VipIndex> {
+    pub(crate) fn vip_with_address(&self, address: IpAddr) -> Option<VipIndex> {
         self.vips
             .iter()
             .position(|vip| vip.config.addresses.contains(&address))
@@ -411,7 +411,7 @@ impl Interfaces {
 
     /// Updates the list of this machine's interfaces from the kernel's events. Returns the indexes
     /// in `all` of the VIPs' interfaces that may have changed.
-    pub(crate) fn record_changes(
+    pub(crate) fn apply_events_and_list_affected(
         &mut self,
         changes: &[InterfaceEvent],
     ) -> BTreeSet<InterfaceIndex> {
@@ -440,7 +440,7 @@ impl Interfaces {
 
     /// Reads the state of an interface from the kernel, and returns how it has changed. `None` if
     /// reading fails.
-    pub(crate) async fn reread_interface(&mut self, at: InterfaceIndex) -> Option<Update> {
+    pub(crate) async fn reread_interface(&mut self, at: InterfaceIndex) -> Option<InterfaceChange> {
         let Self {
             kernel,
             reporter,
@@ -472,7 +472,7 @@ impl Interfaces {
             report(&interface.name, error);
         }
         let is_replaced = (former_index, former_mac) != (interface.index(), interface.mac());
-        Some(Update {
+        Some(InterfaceChange {
             former_index,
             is_replaced,
             comes_up: interface.is_up() && !was_up,

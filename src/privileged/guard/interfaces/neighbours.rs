@@ -13,8 +13,8 @@ use tokio::io::unix::AsyncFd;
 
 use super::filter::{self, MAX_PACKET};
 use crate::launcher::channel::register_with_tokio;
-use crate::netlink::Version;
-use crate::netlink::renewal::link_address;
+use crate::netlink::IpVersion;
+use crate::netlink::renewal::link_layer_socket_address;
 use chinthe_core::Mac;
 use chinthe_wire::{AddressUse, arp, ndp, spread_check};
 
@@ -27,7 +27,7 @@ const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 
 /// The sockets for ARP and ND on one interface.
-pub(crate) struct Neighbours {
+pub(crate) struct ArpNdSockets {
     /// The MAC address of the interface.
     mac: Mac,
     arp: AsyncFd<PacketSocket>,
@@ -44,7 +44,7 @@ pub(crate) struct Neighbours {
     _groups: Option<Socket>,
 }
 
-impl Neighbours {
+impl ArpNdSockets {
     /// Opens the ARP and ND sockets for these VIPs on the interface with this index. Needs a tokio
     /// runtime. Call [`set_source_addresses`](Self::set_source_addresses) before sending.
     pub(crate) fn open(interface: u32, vips: &[IpAddr]) -> io::Result<Self> {
@@ -158,8 +158,13 @@ impl Neighbours {
 
     /// Sends a test datagram of the [`spread_check`] to the node with the MAC address `peer`, to
     /// see whether the two nodes can pass a VIP's packets to each other.
-    pub(crate) fn send_spread_check(&self, vip: IpAddr, size: u16, peer: Mac) -> io::Result<()> {
-        let ethertype = u16::from_be_bytes(Version::of(vip).ether_type);
+    pub(crate) fn send_spread_check_datagram(
+        &self,
+        vip: IpAddr,
+        size: u16,
+        peer: Mac,
+    ) -> io::Result<()> {
+        let ethertype = u16::from_be_bytes(IpVersion::of(vip).ether_type);
         self.arp
             .get_ref()
             .send(ethertype, &spread_check::packet(vip, size), peer)
@@ -234,7 +239,11 @@ impl PacketSocket {
         if !filter.is_empty() {
             socket.attach_filter(filter)?;
         }
-        socket.bind(&link_address(interface, ethertype, Mac::default())?)?;
+        socket.bind(&link_layer_socket_address(
+            interface,
+            ethertype,
+            Mac::default(),
+        )?)?;
         Ok(Self {
             socket,
             interface,
@@ -243,7 +252,7 @@ impl PacketSocket {
     }
 
     fn send(&self, ethertype: u16, packet: &[u8], to: Mac) -> io::Result<()> {
-        let to = link_address(self.interface, ethertype, to)?;
+        let to = link_layer_socket_address(self.interface, ethertype, to)?;
         let sent = match self.socket.send_to(packet, &to) {
             // After the link was down, the first send only returns that stale error, so send again.
             Err(error) if error.raw_os_error() == Some(libc::ENETDOWN) => {

@@ -24,9 +24,9 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use super::source_routing::{Entry, Network, Path};
-use super::{ANY_ROUTE, InterfaceAddress, LOOPBACK, PROTOCOL, Refusals};
-use crate::netlink::requests::Requests;
+use super::source_routing::{Network, RouteTarget, SourceRouteOrRule};
+use super::{ANY_ROUTE, ErrorsByAddress, InterfaceAddress, LOOPBACK, PROTOCOL};
+use crate::netlink::requests::NetlinkRequestThread;
 use chinthe_config::Route;
 use chinthe_core::Mac;
 
@@ -39,7 +39,7 @@ const RULE_PRIORITY: u32 = 32_765;
 /// A list of changes of addresses and routes, which the kernel applies in order. A refused change
 /// does not stop the others.
 #[derive(Default)]
-pub(crate) struct Batch {
+pub(crate) struct RtnetlinkBatch {
     changes: Vec<BatchItem>,
     /// The lifetime of the addresses that the batch adds, in seconds.
     lease_seconds: u32,
@@ -69,10 +69,10 @@ impl BatchItem {
     }
 }
 
-impl Batch {
+impl RtnetlinkBatch {
     /// An empty batch of changes. The addresses that it adds expire after `lease` unless they are
     /// renewed.
-    pub(crate) fn with_lease(lease: Duration) -> Self {
+    pub(crate) fn with_address_lifetime(lease: Duration) -> Self {
         Self {
             changes: Vec::new(),
             lease_seconds: lease.as_secs() as u32,
@@ -220,9 +220,9 @@ impl Batch {
     }
 
     /// Adds a source routing rule, or adds or replaces a route in a source routing table.
-    pub(crate) fn add_source_routing(&mut self, entry: Entry) {
+    pub(crate) fn add_source_routing(&mut self, entry: SourceRouteOrRule) {
         match entry {
-            Entry::Route {
+            SourceRouteOrRule::Route {
                 path,
                 table,
                 destination,
@@ -237,17 +237,17 @@ impl Batch {
                     harmless,
                 );
             }
-            Entry::Rule { source, table } => {
-                self.add_rule(source, rule_message(source, table, RULE_PRIORITY));
+            SourceRouteOrRule::Rule { source, table } => {
+                self.add_routing_rule(source, rule_message(source, table, RULE_PRIORITY));
             }
         }
     }
 
     /// Removes a source routing rule or route that [`add_source_routing`](Self::add_source_routing)
     /// has added.
-    pub(crate) fn remove_source_routing(&mut self, entry: Entry) {
+    pub(crate) fn remove_source_routing(&mut self, entry: SourceRouteOrRule) {
         match entry {
-            Entry::Route {
+            SourceRouteOrRule::Route {
                 path,
                 table,
                 destination,
@@ -255,29 +255,33 @@ impl Batch {
                 let message = DelRoute(source_routing_route_message(path, table, destination));
                 self.push(destination.first, message, 0, &[ESRCH, ENOENT, ENODEV]);
             }
-            Entry::Rule { source, table } => {
-                self.remove_rule(source, rule_message(source, table, RULE_PRIORITY));
+            SourceRouteOrRule::Rule { source, table } => {
+                self.remove_routing_rule(source, rule_message(source, table, RULE_PRIORITY));
             }
         }
     }
 
     /// Adds a routing rule, unless it exists. If the kernel refuses it, the error is reported under
     /// `address`.
-    pub(super) fn add_rule(&mut self, address: IpAddr, rule: RuleMessage) {
+    pub(super) fn add_routing_rule(&mut self, address: IpAddr, rule: RuleMessage) {
         self.push(address, NewRule(rule), NLM_F_CREATE | NLM_F_EXCL, &[EEXIST]);
     }
 
-    pub(super) fn remove_rule(&mut self, address: IpAddr, rule: RuleMessage) {
+    pub(super) fn remove_routing_rule(&mut self, address: IpAddr, rule: RuleMessage) {
         self.push(address, DelRule(rule), 0, &[ESRCH, ENOENT]);
     }
 
     /// Removes an address of a VIP.
     pub(crate) fn remove_address(&mut self, interface: u32, address: IpAddr) {
-        self.remove_with_prefix(interface, address, host_prefix(address));
+        self.remove_address_with_prefix(interface, address, host_prefix(address));
     }
 
     /// Removes an address that another program has added. `all` are the addresses of this machine.
-    pub(crate) fn remove_foreign(&mut self, foreign: &InterfaceAddress, all: &[InterfaceAddress]) {
+    pub(crate) fn remove_foreign_address(
+        &mut self,
+        foreign: &InterfaceAddress,
+        all: &[InterfaceAddress],
+    ) {
         // Removing the primary IPv4 address of a subnet also removes its secondary addresses. To
         // keep their connections and routes, add each one as a /32 first, remove the foreign
         // address, and then restore them with their original prefix.
@@ -294,7 +298,7 @@ impl Batch {
             let single = address_message(address.interface, address.ip, 32);
             self.push(address.ip, NewAddress(single), NLM_F_CREATE, &[EEXIST]);
         }
-        self.remove_with_prefix(foreign.interface, foreign.ip, foreign.prefix);
+        self.remove_address_with_prefix(foreign.interface, foreign.ip, foreign.prefix);
         for address in &dependent {
             let message = NewAddress(address.message.clone());
             self.push(address.ip, message, NLM_F_CREATE, &[EEXIST]);
@@ -307,7 +311,7 @@ impl Batch {
         }
     }
 
-    fn remove_with_prefix(&mut self, interface: u32, address: IpAddr, prefix: u8) {
+    fn remove_address_with_prefix(&mut self, interface: u32, address: IpAddr, prefix: u8) {
         let message = DelAddress(address_message(interface, address, prefix));
         self.push(address, message, 0, &[EADDRNOTAVAIL, ENODEV]);
     }
@@ -330,8 +334,8 @@ impl Batch {
 
     /// Sends the batch's changes to the kernel, and returns the errors of the refused ones by
     /// address.
-    pub(super) async fn apply(self, requests: Requests) -> Refusals {
-        let mut refused = Refusals::new();
+    pub(super) async fn apply(self, requests: NetlinkRequestThread) -> ErrorsByAddress {
+        let mut refused = ErrorsByAddress::new();
         for changes in self.changes.chunks(MAX_CHANGES) {
             match requests.send(encode(changes)).wait().await {
                 Ok(reply) => {
@@ -431,7 +435,11 @@ pub(super) fn route_message(interface: u32, address: IpAddr, prefix: u8) -> Rout
     message
 }
 
-fn source_routing_route_message(path: Path, table: u32, destination: Network) -> RouteMessage {
+fn source_routing_route_message(
+    path: RouteTarget,
+    table: u32,
+    destination: Network,
+) -> RouteMessage {
     let mut message = route_message(0, destination.first, destination.prefix);
     message.header.table = RouteHeader::RT_TABLE_UNSPEC;
     message.attributes = vec![
@@ -439,15 +447,15 @@ fn source_routing_route_message(path: Path, table: u32, destination: Network) ->
         RouteAttribute::Destination(destination.first.into()),
     ];
     match path {
-        Path::Link(interface) => message.attributes.push(RouteAttribute::Oif(interface)),
-        Path::Gateway(interface, gateway) => {
+        RouteTarget::Link(interface) => message.attributes.push(RouteAttribute::Oif(interface)),
+        RouteTarget::Gateway(interface, gateway) => {
             message.header.scope = RouteScope::Universe;
             message.attributes.extend([
                 RouteAttribute::Oif(interface),
                 RouteAttribute::Gateway(gateway.into()),
             ]);
         }
-        Path::Throw => {
+        RouteTarget::Throw => {
             message.header.scope = RouteScope::Universe;
             message.header.kind = RouteType::Throw;
         }
@@ -513,7 +521,7 @@ mod tests {
 
     #[test]
     fn only_the_last_change_of_a_request_is_acknowledged() {
-        let mut batch = Batch::default();
+        let mut batch = RtnetlinkBatch::default();
         batch.lease_address(7, ip("192.0.2.1"));
         batch.add_subnet_route(7, ip("192.0.2.1"), 24);
         batch.remove_address(7, ip("2001:db8::1"));

@@ -38,13 +38,13 @@ use rtnetlink::packet_route::route::{RouteMessage, RouteType};
 use rtnetlink::{MulticastGroup, RouteMessageBuilder};
 
 use crate::netlink;
-use crate::netlink::requests::Requests;
+use crate::netlink::requests::NetlinkRequestThread;
 use chinthe_core::Mac;
 use chinthe_core::timing::SLOWEST;
 
-pub(crate) use self::batch::{Batch, network_address};
-pub(crate) use self::routes::{ANY_ROUTE, Routes};
-pub(crate) use self::tables::{MAIN_TABLE, Route, Tables};
+pub(crate) use self::batch::{RtnetlinkBatch, network_address};
+pub(crate) use self::routes::{ANY_ROUTE, VipRoutes};
+pub(crate) use self::tables::{KernelNetworkTables, KernelRoute, MAIN_TABLE};
 
 /// The longest lifetime that any guard gives to an address, in seconds. It tells a VIP's lease from
 /// other addresses.
@@ -61,7 +61,7 @@ const ROUTE_QUERIES: u32 = 25;
 const ROUTE_QUERY_PAUSE: Duration = Duration::from_millis(1);
 
 /// The changes that the kernel has refused, by address.
-pub(crate) type Refusals = BTreeMap<IpAddr, io::Error>;
+pub(crate) type ErrorsByAddress = BTreeMap<IpAddr, io::Error>;
 
 /// The guard's netlink connection for reading and changing interfaces, addresses and routes.
 /// Interfaces are given by their index.
@@ -69,9 +69,9 @@ pub(crate) type Refusals = BTreeMap<IpAddr, io::Error>;
 pub(crate) struct Kernel {
     /// The thread for queries. It is separate from `requests`, so that a long dump doesn't delay
     /// the renewal of a lease.
-    queries: Requests,
+    queries: NetlinkRequestThread,
     /// The thread that changes addresses and routes.
-    requests: Requests,
+    requests: NetlinkRequestThread,
 }
 
 /// An address of an interface.
@@ -170,8 +170,8 @@ impl Kernel {
         tokio::spawn(connection);
         let changes = messages
             .filter_map(|(message, _)| std::future::ready(parse_interface_event(message.payload)));
-        let queries = Requests::start("netlink", None);
-        let requests = Requests::start("addresses", None);
+        let queries = NetlinkRequestThread::start("netlink", None);
+        let requests = NetlinkRequestThread::start("addresses", None);
         let error = queries.start_error().or(requests.start_error());
         error.map_or(Ok((Self { queries, requests }, changes)), Err)
     }
@@ -239,7 +239,10 @@ impl Kernel {
 
     /// Applies a batch of address changes, and returns the errors by address. The first request is
     /// sent when the future is first polled.
-    pub(crate) fn apply(&self, changes: Batch) -> impl Future<Output = Refusals> + use<> {
+    pub(crate) fn apply(
+        &self,
+        changes: RtnetlinkBatch,
+    ) -> impl Future<Output = ErrorsByAddress> + use<> {
         changes.apply(self.requests.clone())
     }
 

@@ -19,13 +19,13 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol
 use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
 
 use super::batch::{route_message, rule_message};
-use super::{Batch, MAIN_TABLE};
+use super::{MAIN_TABLE, RtnetlinkBatch};
 use chinthe_config::Route;
 use chinthe_core::VipId;
 use chinthe_core::guard::{GuardVip, GuardedVip};
 
-/// The key under which [`Refusals`](super::Refusals) reports a refused route. No VIP has this
-/// address, so a refused route never makes a node give up a VIP.
+/// The key under which [`ErrorsByAddress`](super::ErrorsByAddress) reports a refused route. No VIP
+/// has this address, so a refused route never makes a node give up a VIP.
 pub(crate) const ANY_ROUTE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// The protocol number that marks the routes of `vip.routes`. It differs from that of the routes to
@@ -41,13 +41,13 @@ const HIDDEN_TABLE: u32 = 7_780_000;
 const RULE_PRIORITY: u32 = 32_761;
 
 /// The routes that `vip.routes` configures, for all VIPs.
-pub(crate) struct Routes {
+pub(crate) struct VipRoutes {
     pub(crate) configured: Vec<(VipId, Route)>,
     /// The routes of an earlier configuration, which have to be removed.
     pub(crate) former: Vec<Route>,
 }
 
-impl Routes {
+impl VipRoutes {
     /// Adds or renews the routes of a VIP that has these `addresses`, and routes to its `subnets`.
     pub(crate) fn add_vip_routes(
         &self,
@@ -55,7 +55,7 @@ impl Routes {
         addresses: &[IpAddr],
         subnets: &[Route],
         interface: u32,
-        batch: &mut Batch,
+        batch: &mut RtnetlinkBatch,
     ) {
         // A route's gateway can be in one of the subnets, so those come first.
         let routes = subnets.iter().chain(self.routes_of_vip(vip.config.id));
@@ -71,8 +71,8 @@ impl Routes {
             }
             batch.add_route(*route, message);
             if vip.is_hidden {
-                for rule in hidden_route_rules(route) {
-                    batch.add_rule(ANY_ROUTE, rule);
+                for rule in ip_rules_for_route_of_unheld_vip(route) {
+                    batch.add_routing_rule(ANY_ROUTE, rule);
                 }
             }
         }
@@ -80,7 +80,12 @@ impl Routes {
 
     /// Removes a VIP's routes: with `is_hidden` those in the separate table for VIPs that this node
     /// has without holding them, otherwise those in the main table.
-    pub(crate) fn remove_vip_routes(&self, vip: &GuardVip, is_hidden: bool, batch: &mut Batch) {
+    pub(crate) fn remove_vip_routes(
+        &self,
+        vip: &GuardVip,
+        is_hidden: bool,
+        batch: &mut RtnetlinkBatch,
+    ) {
         let routed = if is_hidden { &vip.subnets[..] } else { &[] };
         let subnets = routed.iter().map(Route::to_subnet);
         for route in self.routes_of_vip(vip.id).copied().chain(subnets) {
@@ -88,7 +93,7 @@ impl Routes {
         }
     }
 
-    pub(crate) fn remove_former(&self, batch: &mut Batch) {
+    pub(crate) fn remove_routes_of_earlier_config(&self, batch: &mut RtnetlinkBatch) {
         for is_hidden in [false, true] {
             self.former
                 .iter()
@@ -104,14 +109,14 @@ impl Routes {
     }
 }
 
-fn remove_route_and_rules(route: &Route, is_hidden: bool, batch: &mut Batch) {
+fn remove_route_and_rules(route: &Route, is_hidden: bool, batch: &mut RtnetlinkBatch) {
     batch.remove_route(
         *route,
         configured_route_message(route, ANY_INTERFACE, routing_table_number(is_hidden)),
     );
     if is_hidden {
-        for rule in hidden_route_rules(route) {
-            batch.remove_rule(ANY_ROUTE, rule);
+        for rule in ip_rules_for_route_of_unheld_vip(route) {
+            batch.remove_routing_rule(ANY_ROUTE, rule);
         }
     }
 }
@@ -120,7 +125,7 @@ fn routing_table_number(is_hidden: bool) -> u32 {
     if is_hidden { HIDDEN_TABLE } else { MAIN_TABLE }
 }
 
-fn hidden_route_rules(route: &Route) -> [RuleMessage; 2] {
+fn ip_rules_for_route_of_unheld_vip(route: &Route) -> [RuleMessage; 2] {
     let rule = |table, priority| {
         let mut rule = rule_message(route.source, table, priority);
         rule.header.dst_len = route.prefix;

@@ -23,7 +23,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Range;
 
-use crate::guard::kernel::{LOOPBACK, MAIN_TABLE, Route, Tables, network_address};
+use crate::guard::kernel::{
+    KernelNetworkTables, KernelRoute, LOOPBACK, MAIN_TABLE, network_address,
+};
 
 /// The base for the numbers of the source routing tables. A daemon's tables begin at this plus its
 /// instance number times [`TABLES_PER_INSTANCE`].
@@ -51,9 +53,9 @@ impl Network {
 /// A route or a rule of the source routing. The variants are ordered so that sorted entries can be
 /// added one after the other: link routes, routes through gateways, then rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Entry {
+pub(crate) enum SourceRouteOrRule {
     Route {
-        path: Path,
+        path: RouteTarget,
         table: u32,
         destination: Network,
     },
@@ -65,7 +67,7 @@ pub(crate) enum Entry {
 
 /// Where a route leads. Interfaces are given by their index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Path {
+pub(crate) enum RouteTarget {
     Link(u32),
     Gateway(u32, IpAddr),
     /// A `throw` route: the lookup leaves this table and continues in the main table.
@@ -73,24 +75,27 @@ pub(crate) enum Path {
 }
 
 /// The numbers of the routing tables of one daemon in a network namespace.
-pub(crate) fn table_numbers(instance: u8) -> Range<u32> {
+pub(crate) fn routing_table_numbers(instance: u8) -> Range<u32> {
     let first = FIRST_TABLE + u32::from(instance) * TABLES_PER_INSTANCE;
     first..first + TABLES_PER_INSTANCE
 }
 
 /// The source routing entries that the kernel has now in the routing tables with these numbers.
-pub(crate) fn installed_entries(kernel: &Tables, numbers: &Range<u32>) -> BTreeSet<Entry> {
+pub(crate) fn installed_entries(
+    kernel: &KernelNetworkTables,
+    numbers: &Range<u32>,
+) -> BTreeSet<SourceRouteOrRule> {
     let routes = kernel
         .routes
         .iter()
         .filter(|route| numbers.contains(&route.table))
         .map(|route| {
             let path = match route.paths.first() {
-                Some((interface, Some(gateway))) => Path::Gateway(*interface, *gateway),
-                Some((interface, None)) => Path::Link(*interface),
-                None => Path::Throw,
+                Some((interface, Some(gateway))) => RouteTarget::Gateway(*interface, *gateway),
+                Some((interface, None)) => RouteTarget::Link(*interface),
+                None => RouteTarget::Throw,
             };
-            Entry::Route {
+            SourceRouteOrRule::Route {
                 path,
                 table: route.table,
                 destination: Network::new(route.destination, route.prefix),
@@ -101,18 +106,18 @@ pub(crate) fn installed_entries(kernel: &Tables, numbers: &Range<u32>) -> BTreeS
         .iter()
         .filter(|(_, table)| numbers.contains(table));
     routes
-        .chain(rules.map(|&(source, table)| Entry::Rule { source, table }))
+        .chain(rules.map(|&(source, table)| SourceRouteOrRule::Rule { source, table }))
         .collect()
 }
 
 /// The source routing entries that the addresses `vips` on an interface need. There are none unless
 /// a VIP's subnet is also on another interface.
 pub(crate) fn needed_entries(
-    kernel: &Tables,
+    kernel: &KernelNetworkTables,
     interface: u32,
     vips: &[IpAddr],
     table: u32,
-) -> BTreeSet<Entry> {
+) -> BTreeSet<SourceRouteOrRule> {
     let own = kernel
         .addresses
         .iter()
@@ -125,18 +130,18 @@ pub(crate) fn needed_entries(
             )
         })
         .collect();
-    compute_entries(&own, &kernel.routes, interface, vips, table)
+    compute_source_routing(&own, &kernel.routes, interface, vips, table)
 }
 
 /// Computes the source routing entries for the `vips` on an interface. `own` has the subnets of
 /// this machine, each with its interface.
-fn compute_entries(
+fn compute_source_routing(
     own: &[(u32, Network)],
-    routes: &[Route],
+    routes: &[KernelRoute],
     interface: u32,
     vips: &[IpAddr],
     table: u32,
-) -> BTreeSet<Entry> {
+) -> BTreeSet<SourceRouteOrRule> {
     let mut entries = BTreeSet::new();
     let mut subnets = BTreeSet::new();
     for vip in vips.iter().copied().filter(IpAddr::is_ipv4) {
@@ -149,14 +154,14 @@ fn compute_entries(
             && shared
         {
             subnets.insert(*network);
-            entries.insert(Entry::Rule { source: vip, table });
+            entries.insert(SourceRouteOrRule::Rule { source: vip, table });
         }
     }
-    let mut paths: BTreeMap<Network, Path> = subnets
+    let mut paths: BTreeMap<Network, RouteTarget> = subnets
         .iter()
-        .map(|network| (*network, Path::Link(interface)))
+        .map(|network| (*network, RouteTarget::Link(interface)))
         .collect();
-    let mut main: Vec<&Route> = routes
+    let mut main: Vec<&KernelRoute> = routes
         .iter()
         .filter(|route| route.table == MAIN_TABLE)
         .collect();
@@ -165,14 +170,16 @@ fn compute_entries(
         let mut gateways = route.paths.iter().filter_map(|(_, gateway)| *gateway);
         let gateway =
             gateways.find(|gateway| subnets.iter().any(|network| network.contains(*gateway)));
-        let path = gateway.map_or(Path::Throw, |gateway| Path::Gateway(interface, gateway));
+        let path = gateway.map_or(RouteTarget::Throw, |gateway| {
+            RouteTarget::Gateway(interface, gateway)
+        });
         paths
             .entry(Network::new(route.destination, route.prefix))
             .or_insert(path);
     }
     let used: Vec<Network> = paths
         .iter()
-        .filter(|(_, path)| **path != Path::Throw)
+        .filter(|(_, path)| **path != RouteTarget::Throw)
         .map(|(network, _)| *network)
         .collect();
     paths.retain(|destination, _| {
@@ -180,11 +187,15 @@ fn compute_entries(
             network.prefix <= destination.prefix && network.contains(destination.first)
         })
     });
-    entries.extend(paths.into_iter().map(|(destination, path)| Entry::Route {
-        path,
-        table,
-        destination,
-    }));
+    entries.extend(
+        paths
+            .into_iter()
+            .map(|(destination, path)| SourceRouteOrRule::Route {
+                path,
+                table,
+                destination,
+            }),
+    );
     entries
 }
 
@@ -196,8 +207,8 @@ mod tests {
         text.parse().expect("an address")
     }
 
-    fn route(destination: &str, prefix: u8, metric: u32, path: (u32, Option<&str>)) -> Route {
-        Route {
+    fn route(destination: &str, prefix: u8, metric: u32, path: (u32, Option<&str>)) -> KernelRoute {
+        KernelRoute {
             table: MAIN_TABLE,
             destination: ip(destination),
             prefix,
@@ -215,29 +226,35 @@ mod tests {
             route("172.17.0.0", 16, 0, (4, None)),
             route("0.0.0.0", 0, 100, (2, Some("192.0.2.1"))),
         ];
-        let entries = |own: &[(u32, Network)], routes: &[Route]| {
-            Vec::from_iter(compute_entries(own, routes, 3, &[ip("192.0.2.69")], 9))
+        let entries = |own: &[(u32, Network)], routes: &[KernelRoute]| {
+            Vec::from_iter(compute_source_routing(
+                own,
+                routes,
+                3,
+                &[ip("192.0.2.69")],
+                9,
+            ))
         };
-        let to = |destination, path| Entry::Route {
+        let to = |destination, path| SourceRouteOrRule::Route {
             path,
             table: 9,
             destination,
         };
-        let link = to(shared, Path::Link(3));
-        let rule = Entry::Rule {
+        let link = to(shared, RouteTarget::Link(3));
+        let rule = SourceRouteOrRule::Rule {
             source: ip("192.0.2.69"),
             table: 9,
         };
         let default = to(
             Network::new(ip("0.0.0.0"), 0),
-            Path::Gateway(3, ip("192.0.2.1")),
+            RouteTarget::Gateway(3, ip("192.0.2.1")),
         );
 
         assert_eq!(entries(&[(3, shared), (4, containers)], &routes), []);
         for own in [&[(2, shared), (3, shared)][..], &[(2, shared)]] {
             assert_eq!(
                 entries(own, &routes),
-                [link, default, to(containers, Path::Throw), rule]
+                [link, default, to(containers, RouteTarget::Throw), rule]
             );
         }
         routes.push(route("0.0.0.0", 0, 50, (4, Some("172.17.0.1"))));

@@ -11,7 +11,7 @@ use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::{InterfaceAddress, Neighbour, parse_neighbour, query};
-use crate::netlink::{self, Version};
+use crate::netlink::{self, IpVersion};
 
 /// The number of the kernel's main routing table, which has the ordinary routes.
 pub(crate) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
@@ -21,17 +21,17 @@ const MAX_ENTRIES: usize = 4096;
 
 /// The kernel's addresses, neighbours, routes and rules: about the first `MAX_ENTRIES` of each.
 #[derive(Debug, Default)]
-pub(crate) struct Tables {
+pub(crate) struct KernelNetworkTables {
     pub(crate) addresses: Vec<InterfaceAddress>,
     pub(crate) neighbours: Vec<Neighbour>,
-    pub(crate) routes: Vec<Route>,
+    pub(crate) routes: Vec<KernelRoute>,
     /// The IPv4 rules that choose a routing table by the source address, with that table.
     pub(crate) rules: Vec<(IpAddr, u32)>,
 }
 
 /// A route in any of the kernel's routing tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Route {
+pub(crate) struct KernelRoute {
     pub(crate) table: u32,
     pub(crate) destination: IpAddr,
     /// The prefix length of the route's destination.
@@ -42,7 +42,7 @@ pub(crate) struct Route {
     pub(crate) paths: Vec<(u32, Option<IpAddr>)>,
 }
 
-impl Tables {
+impl KernelNetworkTables {
     /// Reads the kernel's addresses, neighbours, routes and routing rules. A thread of its own does
     /// that, because the kernel can take long while other programs lock its configuration.
     pub(crate) async fn read() -> io::Result<Self> {
@@ -95,12 +95,12 @@ fn dump_kernel_table<T: Parseable<[u8]>>(request: RouteNetlinkMessage) -> io::Re
     )
 }
 
-fn parse_route(message: &RouteMessage) -> Route {
+fn parse_route(message: &RouteMessage) -> KernelRoute {
     let header = &message.header;
     let is_ipv6 = header.address_family == AddressFamily::Inet6;
-    let mut route = Route {
+    let mut route = KernelRoute {
         table: header.table.into(),
-        destination: Version::ALL[usize::from(is_ipv6)].any_address(),
+        destination: IpVersion::ALL[usize::from(is_ipv6)].any_address(),
         prefix: header.destination_prefix_length,
         metric: 0,
         paths: Vec::new(),

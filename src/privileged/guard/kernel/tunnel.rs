@@ -18,7 +18,7 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteScope, R
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::batch::{address_message, host_prefix, neighbour_message, route_message};
-use super::{ANY_ROUTE, Batch};
+use super::{ANY_ROUTE, RtnetlinkBatch};
 use chinthe_config::TUNNEL;
 use chinthe_core::Mac;
 use chinthe_wire::{member_id, tunnel};
@@ -50,7 +50,7 @@ pub(crate) fn tunnel_mac(node: IpAddr) -> Mac {
 
 /// Creates the tunnel interface for the node with this address. The interface is down until
 /// [`bring_tunnel_up`].
-pub(crate) fn create_tunnel_interface(batch: &mut Batch, node: IpAddr) {
+pub(crate) fn create_tunnel_interface(batch: &mut RtnetlinkBatch, node: IpAddr) {
     let local = match node {
         IpAddr::V4(node) => InfoVxlan::Local(node),
         IpAddr::V6(node) => InfoVxlan::Local6(node),
@@ -78,7 +78,7 @@ pub(crate) fn create_tunnel_interface(batch: &mut Batch, node: IpAddr) {
 }
 
 /// Brings the tunnel interface up, with a loose reverse path filter.
-pub(crate) fn bring_tunnel_up(batch: &mut Batch) {
+pub(crate) fn bring_tunnel_up(batch: &mut RtnetlinkBatch) {
     let mut settings = InetDevConf::default();
     settings.rp_filter = LOOSE_REVERSE_PATH;
     let settings = vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(
@@ -90,7 +90,7 @@ pub(crate) fn bring_tunnel_up(batch: &mut Batch) {
     batch.push(ANY_ROUTE, RouteNetlinkMessage::SetLink(message), 0, &[]);
 }
 
-pub(crate) fn remove_tunnel_interface(batch: &mut Batch) {
+pub(crate) fn remove_tunnel_interface(batch: &mut RtnetlinkBatch) {
     batch.push(
         ANY_ROUTE,
         RouteNetlinkMessage::DelLink(link_message([])),
@@ -109,7 +109,7 @@ fn link_message(attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMess
 
 /// Adds the forwarding entries that send the frames for a peer's MAC address, and all broadcasts,
 /// to that peer.
-pub(crate) fn add_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
+pub(crate) fn add_tunnel_peer(batch: &mut RtnetlinkBatch, interface: u32, peer: IpAddr) {
     for (mac, flag) in [
         (tunnel_mac(peer), NLM_F_REPLACE),
         (Mac::default(), NLM_F_APPEND),
@@ -119,7 +119,7 @@ pub(crate) fn add_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
     }
 }
 
-pub(crate) fn remove_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
+pub(crate) fn remove_tunnel_peer(batch: &mut RtnetlinkBatch, interface: u32, peer: IpAddr) {
     for mac in [tunnel_mac(peer), Mac::default()] {
         let message = RouteNetlinkMessage::DelNeighbour(peer_fdb_message(interface, peer, mac));
         batch.push(ANY_ROUTE, message, 0, &[libc::ENOENT]);
@@ -136,7 +136,7 @@ fn peer_fdb_message(interface: u32, peer: IpAddr, mac: Mac) -> NeighbourMessage 
 
 /// Adds the tunnel's placeholder address [`ANCHOR`] to its interface, or restarts the lifetime of
 /// that address.
-pub(crate) fn lease_placeholder_address(batch: &mut Batch, interface: u32) {
+pub(crate) fn lease_tunnel_placeholder_address(batch: &mut RtnetlinkBatch, interface: u32) {
     let mut message = address_message(interface, ANCHOR, ANCHOR_PREFIX);
     message.header.scope = AddressScope::Link;
     batch.lease_address_by_message(message, ANCHOR);
@@ -144,7 +144,7 @@ pub(crate) fn lease_placeholder_address(batch: &mut Batch, interface: u32) {
 
 /// Adds or renews a local route for a VIP, so that the kernel accepts its packets although no
 /// interface has the address.
-pub(crate) fn add_local_route(batch: &mut Batch, interface: u32, vip: IpAddr) {
+pub(crate) fn add_local_route(batch: &mut RtnetlinkBatch, interface: u32, vip: IpAddr) {
     let mut message = local_route_message(interface, vip);
     message.attributes.push(if vip.is_ipv4() {
         RouteAttribute::PrefSource(ANCHOR.into())
@@ -160,7 +160,7 @@ pub(crate) fn add_local_route(batch: &mut Batch, interface: u32, vip: IpAddr) {
 }
 
 /// Removes the local route that [`add_local_route`] has added.
-pub(crate) fn remove_local_route(batch: &mut Batch, interface: u32, vip: IpAddr) {
+pub(crate) fn remove_local_route(batch: &mut RtnetlinkBatch, interface: u32, vip: IpAddr) {
     batch.push(
         vip,
         RouteNetlinkMessage::DelRoute(local_route_message(interface, vip)),

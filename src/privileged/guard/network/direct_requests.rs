@@ -31,7 +31,7 @@ struct Recipient {
 
 /// Sends the direct ARP and ND requests that follow an announcement, with a rate limit.
 #[derive(Default)]
-pub(crate) struct DirectRequests {
+pub(crate) struct DirectArpNdRequests {
     period_ends_at: Time,
     /// How many ARP and ND requests have gone to machines other than gateways in the current period
     /// of the rate limit. `sent` is the position in the list of machines at which the next
@@ -40,7 +40,7 @@ pub(crate) struct DirectRequests {
     sent: usize,
 }
 
-impl DirectRequests {
+impl DirectArpNdRequests {
     /// Sends ARP or ND requests to the gateways and known machines on the interface `at`, with the
     /// just announced `vips` as the sender. That updates the caches of machines that ignore
     /// gratuitous ARP.
@@ -146,7 +146,7 @@ mod tests {
             recipient(IpAddr::from([192, 0, 2, 254])),
             recipient("fe80::1".parse().expect("an address")),
         ];
-        let mut requests = DirectRequests::default();
+        let mut requests = DirectArpNdRequests::default();
         let mut all = BTreeSet::new();
         for (after_ms, to_others) in [
             (0, 128),

@@ -19,7 +19,7 @@ use chinthe_wire::{AddressUse, message};
 
 /// Sends resignations to the other nodes: the messages with which the guard gives up VIPs in the
 /// name of a dead or hung daemon.
-pub(crate) struct Peers {
+pub(crate) struct ResignationSender {
     /// This node's own address.
     address: IpAddr,
     pub(crate) socket: UdpSocket,
@@ -27,7 +27,7 @@ pub(crate) struct Peers {
     recipients: Vec<SocketAddr>,
 }
 
-impl Peers {
+impl ResignationSender {
     pub(crate) fn open(address: IpAddr, sealer: Sealer) -> io::Result<Self> {
         Ok(Self {
             address,
@@ -156,7 +156,7 @@ pub(crate) fn pass_neighbours_to_guard(
             continue;
         };
         for (address, mac) in open.neighbours.read_arp_senders() {
-            if interfaces.vip_with(address).is_none() {
+            if interfaces.vip_with_address(address).is_none() {
                 guard.handle(GuardEvent::Heard(at, address, mac), now());
             }
         }
@@ -179,7 +179,7 @@ pub(crate) fn pass_neighbours_to_guard(
 /// Reads the ARP, ND and ICMP packets of all interfaces. Returns the events for the guard, with
 /// each pair of a VIP and a MAC address that claims it only once, and whether more packets may be
 /// queued.
-pub(crate) fn read_replies(interfaces: &Interfaces) -> (Vec<GuardEvent>, bool) {
+pub(crate) fn read_arp_nd_and_ping_packets(interfaces: &Interfaces) -> (Vec<GuardEvent>, bool) {
     let mut events = Vec::new();
     let mut claims = BTreeSet::new();
     let mut more = false;
@@ -189,7 +189,7 @@ pub(crate) fn read_replies(interfaces: &Interfaces) -> (Vec<GuardEvent>, bool) {
         };
         let vip_with = |address| {
             interfaces
-                .vip_with(address)
+                .vip_with_address(address)
                 .filter(|vip| interfaces.vips[*vip].interface == at)
         };
         events.extend(

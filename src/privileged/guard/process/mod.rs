@@ -19,20 +19,20 @@ use rustix::time::{
 use tokio::io::unix::AsyncFd;
 
 use crate::clock::now;
-use crate::guard::addresses::foreign::ForeignAddresses;
-use crate::guard::addresses::leases::Leases;
+use crate::guard::addresses::foreign::ForeignVipAddressRemover;
+use crate::guard::addresses::leases::AddressLeases;
 use crate::guard::addresses::routing::Routing;
-use crate::guard::addresses::tunnel::Tunnel;
+use crate::guard::addresses::tunnel::VxlanTunnel;
 use crate::guard::connections::waiting_clients::WaitingClients;
-use crate::guard::connections::{self, Connections};
+use crate::guard::connections::{self, ConnectionResetter};
 use crate::guard::firewall::Firewall;
 use crate::guard::firewall::clients;
-use crate::guard::firewall::fence::Table;
-use crate::guard::firewall::spreading::Spreading;
+use crate::guard::firewall::fence::FenceTable;
+use crate::guard::firewall::spreading::ClientSpreading;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::kernel::InterfaceEvent;
-use crate::guard::network::direct_requests::DirectRequests;
-use crate::guard::network::{self, Peers};
+use crate::guard::network::direct_requests::DirectArpNdRequests;
+use crate::guard::network::{self, ResignationSender};
 use crate::guard::protocol::Order;
 use crate::guard::reporter::Reporter;
 use crate::launcher::channel::{Channel, Received, register_with_tokio};
@@ -55,16 +55,16 @@ struct GuardProcess {
     orders: AsyncFd<Channel>,
     reporter: Reporter,
     interfaces: Interfaces,
-    leases: Leases,
+    leases: AddressLeases,
     firewall: Firewall,
-    spreading: Spreading,
-    tunnel: Tunnel,
-    foreign: ForeignAddresses,
+    spreading: ClientSpreading,
+    tunnel: VxlanTunnel,
+    foreign: ForeignVipAddressRemover,
     routing: Routing,
-    direct_requests: DirectRequests,
-    connections: Connections,
+    direct_requests: DirectArpNdRequests,
+    connections: ConnectionResetter,
     waiting_clients: WaitingClients,
-    peers: Peers,
+    peers: ResignationSender,
     has_ended: bool,
 }
 
@@ -89,7 +89,7 @@ impl GuardProcess {
             if self.interfaces.recheck_at.is_some_and(|at| now() >= at) {
                 self.handle_interface_changes(None).await;
             }
-            self.routing.start_if_due(&self.interfaces);
+            self.routing.start_table_read_if_due(&self.interfaces);
             self.connections.start_queued_resets(self.guard.vips());
             self.waiting_clients
                 .list_or_report_connections(self.guard.vips(), &self.reporter);
@@ -111,15 +111,15 @@ impl GuardProcess {
                 );
             }
             self.firewall
-                .repair_tables_and_read_results(rules_changed, &mut self.guard, &self.interfaces)
+                .repair_changed_or_refused_tables(rules_changed, &mut self.guard, &self.interfaces)
                 .await;
             self.carry_out_actions().await;
             let due = [
                 self.guard.next_deadline(),
-                self.firewall.fence.install_at(),
+                self.firewall.fence.next_installation_time(),
                 self.interfaces.recheck_at,
                 self.foreign.check_at,
-                self.routing.deadline(),
+                self.routing.early_table_read_deadline(),
                 self.tunnel.retry_at,
                 self.waiting_clients.deadline(),
             ];
@@ -145,8 +145,8 @@ impl GuardProcess {
                         self.guard.handle(event, now());
                     }
                 }
-                () = self.routing.await_result() => {}
-                () = self.connections.await_result(&self.reporter) => {}
+                () = self.routing.await_table_read() => {}
+                () = self.connections.await_and_report_counts(&self.reporter) => {}
                 () = self.waiting_clients.await_listing(&self.reporter) => {}
                 ready = timer.readable() => ready?.clear_ready(),
             }
@@ -161,7 +161,7 @@ impl GuardProcess {
                 return Ok(());
             }
             let event = match self.orders.get_mut().receive()? {
-                Received::Messages(orders, _) => self.apply_settings_and_keep_vip_orders(orders),
+                Received::Messages(orders, _) => self.apply_settings_and_return_vip_orders(orders),
                 Received::Nothing => return Ok(()),
                 Received::Closed => GuardEvent::DaemonEnded,
             };
@@ -171,7 +171,7 @@ impl GuardProcess {
 
     /// Applies the orders that only change settings of this process. Returns the orders for single
     /// VIPs as an event for the guard's state machine.
-    fn apply_settings_and_keep_vip_orders(&mut self, orders: Vec<Order>) -> GuardEvent {
+    fn apply_settings_and_return_vip_orders(&mut self, orders: Vec<Order>) -> GuardEvent {
         let mut for_vips = Vec::new();
         for order in orders {
             match order {
@@ -314,7 +314,7 @@ impl GuardProcess {
             GuardAction::OpenFence(vips) => {
                 firewall
                     .open_fence(
-                        Table::build_opening_for_vips,
+                        FenceTable::build_unblocking_of_vips,
                         &vips,
                         guard.vips(),
                         interfaces,
@@ -324,7 +324,7 @@ impl GuardProcess {
             GuardAction::ExtendFence(vips) => {
                 firewall
                     .open_fence(
-                        Table::build_open_time_extension,
+                        FenceTable::build_unblocked_time_extension,
                         &vips,
                         guard.vips(),
                         interfaces,
@@ -353,7 +353,7 @@ impl GuardProcess {
             GuardAction::ReadNetworks => {
                 network::pass_neighbours_to_guard(interfaces, &self.routing, guard)
             }
-            GuardAction::ReadRoutes => self.routing.mark_outdated(),
+            GuardAction::ReadRoutes => self.routing.schedule_early_table_read(),
             GuardAction::Ask(at, machines) => {
                 network::send_neighbour_requests(machines, &interfaces.all[at])
             }
@@ -405,7 +405,7 @@ impl GuardProcess {
             reporter.queue_report(&Report::Vip(guard.vips()[vip].config.id, report));
             announced[interfaces.vips[vip].interface].extend(leases.leased_addresses(vip));
             if first {
-                routing.mark_outdated();
+                routing.schedule_early_table_read();
             }
         }
         for (at, addresses) in
@@ -424,7 +424,7 @@ impl GuardProcess {
     /// Reads the ARP, ND and ICMP packets of other machines, and passes them to the guard. Returns
     /// true if more may be queued.
     fn read_network_packets(&mut self) -> bool {
-        let (events, more) = network::read_replies(&self.interfaces);
+        let (events, more) = network::read_arp_nd_and_ping_packets(&self.interfaces);
         for event in events {
             self.guard.handle(event, now());
         }
@@ -436,14 +436,16 @@ impl GuardProcess {
     /// the daemon.
     async fn handle_interface_changes(&mut self, changes: Option<&[InterfaceEvent]>) {
         let affected = match changes {
-            Some(changes) => self.interfaces.record_changes(changes),
+            Some(changes) => self.interfaces.apply_events_and_list_affected(changes),
             None => InterfaceIndex::all(&self.interfaces.all).collect(),
         };
         self.spreading.is_outdated |= !affected.is_empty();
         let changes = changes.unwrap_or_default();
         for change in changes {
-            self.firewall.fence.record_change(change, now());
-            self.routing.mark_outdated();
+            self.firewall
+                .fence
+                .schedule_install_if_new_interface(change, now());
+            self.routing.schedule_early_table_read();
         }
         let mut is_replaced = changes.contains(&InterfaceEvent::Unknown);
         let mut newly_usable = Vec::new();

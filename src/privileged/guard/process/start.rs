@@ -7,17 +7,18 @@ use std::rc::Rc;
 use tokio::io::unix::AsyncFd;
 
 use super::{
-    Connections, DirectRequests, Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases,
-    Peers, Reporter, Routing, Spreading, Tunnel, WaitingClients,
+    AddressLeases, ClientSpreading, ConnectionResetter, DirectArpNdRequests, Firewall,
+    ForeignVipAddressRemover, GuardProcess, Interfaces, Reporter, ResignationSender, Routing,
+    VxlanTunnel, WaitingClients,
 };
 use crate::clock::now;
-use crate::guard::firewall::tables::Tables;
+use crate::guard::firewall::tables::GuardNftTables;
 use crate::guard::firewall::{own_packets, shared_ports};
 use crate::guard::kernel::Kernel;
 use crate::guard::protocol::{GuardConfig, Order};
 use crate::launcher::channel::{Channel, Received, register_with_tokio};
 use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
-use chinthe_core::guard::{Guard, Part, Report};
+use chinthe_core::guard::{Guard, OptionalKernelFeature, Report};
 
 /// Runs the guard process until the daemon closes `socket`.
 pub(crate) fn main(socket: OwnedFd, scope: Scope, unconfined: Option<String>) -> io::Result<()> {
@@ -47,21 +48,24 @@ async fn run(socket: OwnedFd, scope: Scope, unconfined: Option<String>) -> io::R
         reporter.queue_report(&Report::Unconfined(error));
     }
     let (kernel, changes) = Kernel::open()?;
-    let mut tables = Tables::open(config.instance, spare_owner);
+    let mut tables = GuardNftTables::open(config.instance, spare_owner);
     let ports = &config.shared_ports;
     tables.install_or_remove(
-        Part::SharedPorts,
+        OptionalKernelFeature::SharedPorts,
         (!ports.is_empty()).then(|| {
-            shared_ports::build_shared_ports_table(&tables.table_name(Part::SharedPorts), ports)
+            shared_ports::build_shared_ports_table(
+                &tables.table_name(OptionalKernelFeature::SharedPorts),
+                ports,
+            )
         }),
     );
     tables.install_or_remove(
-        Part::OwnPackets,
+        OptionalKernelFeature::OwnPackets,
         Some(own_packets::build_snat_exemption_table(
-            &tables.table_name(Part::OwnPackets),
+            &tables.table_name(OptionalKernelFeature::OwnPackets),
         )),
     );
-    let tunnel = Tunnel::open(&config, &kernel, &mut tables, reporter.clone()).await;
+    let tunnel = VxlanTunnel::open(&config, &kernel, &mut tables, reporter.clone()).await;
     let interfaces = Interfaces::open(&config, kernel, reporter.clone()).await;
     let Ok(interfaces) = interfaces.inspect_err(|error| reporter.report_start_failure(error))
     else {
@@ -71,16 +75,16 @@ async fn run(socket: OwnedFd, scope: Scope, unconfined: Option<String>) -> io::R
     let mut process = GuardProcess {
         orders,
         interfaces,
-        leases: Leases::new(&config, reporter.clone()),
-        spreading: Spreading::new(&config, &mut tables),
+        leases: AddressLeases::new(&config, reporter.clone()),
+        spreading: ClientSpreading::new(&config, &mut tables),
         firewall: Firewall::open(&config, tables, reporter.clone()),
         tunnel,
-        foreign: ForeignAddresses::new(reporter.clone(), config.vips.len()),
+        foreign: ForeignVipAddressRemover::new(reporter.clone(), config.vips.len()),
         routing: Routing::new(config.instance, reporter.clone()),
-        direct_requests: DirectRequests::default(),
-        connections: Connections::default(),
+        direct_requests: DirectArpNdRequests::default(),
+        connections: ConnectionResetter::default(),
         waiting_clients: WaitingClients::default(),
-        peers: Peers::open(config.address, config.sealer)?,
+        peers: ResignationSender::open(config.address, config.sealer)?,
         guard: Guard::new(config.vips, config.timing, now()),
         reporter,
         has_ended: false,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::message::{RING_NEEDS, Wording};
 use crate::status::phrases::list;
 use chinthe_config::Failure;
-use chinthe_core::guard::Part;
+use chinthe_core::guard::OptionalKernelFeature;
 
 pub(crate) fn control_loop_hangs(node: &str, age: &Duration) -> Wording {
     Wording::of_node(
@@ -68,30 +68,30 @@ pub(crate) fn process_unconfined(node: &str, process: &str, error: &str) -> Word
     )
 }
 
-pub(crate) fn kernel_refuses(node: &str, part: &Part, error: &str) -> Wording {
+pub(crate) fn kernel_refuses(node: &str, part: &OptionalKernelFeature, error: &str) -> Wording {
     let hint = match part {
-        Part::Routes => {
+        OptionalKernelFeature::Routes => {
             "the gateway of a route has to be in the subnet of the VIP, or of another address of the node; write the VIP with its prefix length"
         }
-        Part::SharedPorts => {
+        OptionalKernelFeature::SharedPorts => {
             "the kernel needs the module nft_tproxy; `share_port = false` works without it"
         }
-        Part::Spreading => {
+        OptionalKernelFeature::Spreading => {
             "the kernel needs the modules nft_fwd_netdev and nft_hash, and chinthe must not run in a user namespace; `active = \"holder\"` works without them"
         }
-        Part::Forwarding => "the kernel needs nf_tables with NAT",
-        Part::Clients => {
+        OptionalKernelFeature::Forwarding => "the kernel needs nf_tables with NAT",
+        OptionalKernelFeature::Clients => {
             "the kernel needs nf_tables; otherwise open `local_ports` for the other nodes in the firewall, or set `path_check = false` for the VIP"
         }
-        Part::Ring => RING_NEEDS,
-        Part::Beacons => {
+        OptionalKernelFeature::Ring => RING_NEEDS,
+        OptionalKernelFeature::Beacons => {
             "allow outgoing UDP to 239.255.77.81 port 7781 in the firewall. Until then the fence is off, which is the packet filter that silences the VIPs of a hung node"
         }
-        Part::Tunnel => "the kernel needs the module vxlan, and port 7782/udp",
-        Part::OwnPackets => {
+        OptionalKernelFeature::Tunnel => "the kernel needs the module vxlan, and port 7782/udp",
+        OptionalKernelFeature::OwnPackets => {
             "the kernel needs the module nft_ct; without the rules, keep 7780/udp and 7781/udp out of the host's NAT"
         }
-        Part::TunnelRules => {
+        OptionalKernelFeature::TunnelRules => {
             "the kernel needs nf_tables; without the rules, other machines can send into the tunnel"
         }
     };

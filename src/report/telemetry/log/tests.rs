@@ -10,7 +10,7 @@ use super::*;
 use crate::telemetry::event::{Event, VOCABULARY};
 use crate::telemetry::record::Text;
 use crate::telemetry::spans::tests::ChannelExporter;
-use chinthe_core::{Cause, Phases, Time, Transition, VipId, VipState};
+use chinthe_core::{Cause, TakeoverPhases, Time, Transition, VipId, VipState};
 
 /// A writer into memory.
 #[derive(Clone, Default)]
@@ -50,7 +50,7 @@ fn log_of(format: Format, filter: &str, action: impl FnOnce()) -> (String, Vec<R
     (String::from_utf8(bytes).expect("the log is text"), events)
 }
 
-fn transition(phases: Option<Phases>) -> Transition {
+fn transition(phases: Option<TakeoverPhases>) -> Transition {
     Transition {
         vip: VipId(1),
         from: VipState::Backup,
@@ -93,7 +93,7 @@ fn spans_are_exported_once_a_collector_is_set_whatever_the_log_level_is() {
 
 #[test]
 fn a_transition_is_one_line_of_json_with_its_fields() {
-    let phases = Phases {
+    let phases = TakeoverPhases {
         detect: Duration::from_millis(150),
         elect: Duration::from_micros(25_500),
         assign: Duration::from_millis(2),

@@ -11,7 +11,9 @@ use crate::status::{
     Vip,
 };
 use crate::telemetry::process::{REVISION, VERSION};
-use chinthe_core::{AdminState, Cause, FailureKind, MemberState, Phases, Time, Verdict, VipId};
+use chinthe_core::{
+    AdminState, Cause, FailureKind, MemberState, TakeoverPhases, Time, Verdict, VipId,
+};
 use chinthe_wire::backend_id;
 
 /// The families and series of a text.
@@ -206,7 +208,7 @@ fn trace() -> FailoverTrace {
     FailoverTrace::of("myweb", 0, "vi_2", 4)
 }
 
-fn transition(phases: Option<Phases>) -> Transition {
+fn transition(phases: Option<TakeoverPhases>) -> Transition {
     Transition {
         vip: VipId(1),
         from: VipState::Backup,
@@ -223,7 +225,7 @@ const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-const PHASES: Phases = Phases {
+const PHASES: TakeoverPhases = TakeoverPhases {
     detect: ms(150),
     elect: ms(25),
     assign: ms(2),

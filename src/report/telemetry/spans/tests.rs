@@ -7,7 +7,7 @@ use opentelemetry_sdk::trace::{SpanData, SpanExporter};
 use tracing_subscriber::layer::SubscriberExt;
 
 use super::*;
-use chinthe_core::{Cause, Phases, Time, VipId, VipState};
+use chinthe_core::{Cause, TakeoverPhases, Time, VipId, VipState};
 
 /// Sends the spans to the test.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ fn transition(to: VipState) -> Transition {
         at: Time::ZERO,
         priority: 102,
         term: 4,
-        phases: Some(Phases {
+        phases: Some(TakeoverPhases {
             detect: ms(150),
             elect: ms(25),
             assign: ms(2),

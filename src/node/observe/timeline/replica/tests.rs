@@ -8,7 +8,7 @@ use super::*;
 const NOW: i64 = 1_000_000;
 
 struct Node {
-    replica: Replica,
+    replica: EventLogReplica,
     /// How far the node's wall clock is ahead of the true time.
     ahead: SignedDuration,
     is_running: bool,
@@ -29,15 +29,15 @@ fn time(second: i64) -> Timestamp {
     Timestamp::from_second(second).expect("a time")
 }
 
-fn replica(index: usize, run: u64) -> Replica {
-    Replica::new(format!("ha{index}"), run, EventLog::default())
+fn replica(index: usize, run: u64) -> EventLogReplica {
+    EventLogReplica::new(format!("ha{index}"), run, EventLog::default())
 }
 
 fn event(name: &str, at: Timestamp) -> Value {
     json!({ "timestamp": at.to_string(), "level": "INFO", "event": name })
 }
 
-fn stored(replica: &Replica) -> Vec<Record> {
+fn stored(replica: &EventLogReplica) -> Vec<Record> {
     let (mut records, _) = replica.log.select(|_, _| true, usize::MAX);
     records.sort_by_key(|record| record.at);
     records
@@ -94,7 +94,7 @@ impl Cluster {
                 .collect::<Vec<_>>();
             let peers = running
                 .iter()
-                .map(|index| Peer {
+                .map(|index| EventSyncPeer {
                     address: address(*index),
                     fingerprint: self.nodes[*index].replica.fingerprint(),
                     is_live: true,
@@ -214,7 +214,7 @@ fn the_events_of_a_peer_are_filtered() {
         let mut event = event("check.down", time(2 * NOW));
         let origin = json!({ "node": "ha1", "run": 1, "sequence": sequence });
         for fields in [origin, changes] {
-            let fields: Document = serde_json::from_value(fields).expect("an object");
+            let fields: EventDocument = serde_json::from_value(fields).expect("an object");
             event.as_object_mut().expect("an object").extend(fields);
         }
         event

@@ -21,18 +21,18 @@ use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
 
-use crate::netlink::comparison::Digests;
-use crate::netlink::nf_tables::{Batch, TableName};
+use crate::netlink::comparison::NftTableHashes;
+use crate::netlink::nf_tables::{NftBatch, TableName};
 use chinthe_core::Time;
 use chinthe_core::guard::{VipIndex, record_and_count_recent};
 use chinthe_core::timing::Timing;
 
 use crate::guard::kernel::{InterfaceEvent, Link};
-use crate::netlink::renewal::Renewer;
-use crate::netlink::requests::{PendingReply, Requests};
+use crate::netlink::renewal::NftSetRenewer;
+use crate::netlink::requests::{NetlinkRequestThread, PendingReply};
 use crate::netlink::{Reply, request};
 
-pub(crate) use self::table::{FencedVip, Table};
+pub(crate) use self::table::{FenceTable, FencedVip};
 
 /// The pause before another attempt to install the fence's nftables table.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -48,14 +48,14 @@ const SETTLE_TIME: Duration = Duration::from_millis(200);
 /// hangs and so stops sending its multicast advertisements. VIPs are given by their index in the
 /// guard's list.
 pub(crate) struct Fence {
-    table: Table,
+    table: FenceTable,
     /// Why the fence's nftables table is not installed, or why a part of it may be missing. `None`
     /// if it is complete.
     missing: Option<String>,
     /// When the guard next installs the fence's nftables table, for the first time or again.
     install_at: Option<Time>,
-    requests: Requests,
-    renewer: Renewer,
+    requests: NetlinkRequestThread,
+    renewer: NftSetRenewer,
     /// The names of the interfaces whose packets the fence filters, by interface index.
     interfaces: BTreeMap<u32, String>,
     /// The recent times at which other programs have removed the fence's nftables table.
@@ -65,7 +65,7 @@ pub(crate) struct Fence {
     check: Option<(Vec<VipIndex>, PendingReply)>,
     /// The request that installs the fence after another program has removed it.
     restoration: Option<PendingReply>,
-    digests: Digests,
+    digests: NftTableHashes,
     /// The pending comparison of the fence's table in the kernel with what the guard has written.
     /// It runs after nftables events were lost, and fails if the table has changed.
     comparison: Option<PendingReply>,
@@ -78,13 +78,13 @@ pub(crate) struct Fence {
 impl Fence {
     /// Opens the netlink connection for the fence's nftables table, and schedules its installation.
     /// Nothing is changed in the kernel yet.
-    pub(crate) fn open(timing: Timing, name: TableName, renewer: Renewer, now: Time) -> Self {
-        let requests = Requests::start("fence", Some(NETFILTER));
+    pub(crate) fn open(timing: Timing, name: TableName, renewer: NftSetRenewer, now: Time) -> Self {
+        let requests = NetlinkRequestThread::start("fence", Some(NETFILTER));
         let unreachable = requests
             .start_error()
             .map(|error| format!("no connection to nf_tables: {error}"));
         Self {
-            table: Table { name, timing },
+            table: FenceTable { name, timing },
             install_at: unreachable.is_none().then_some(now),
             missing: unreachable.or(Some("not installed yet".into())),
             requests,
@@ -93,7 +93,7 @@ impl Fence {
             removals: Vec::new(),
             check: None,
             restoration: None,
-            digests: Digests::default(),
+            digests: NftTableHashes::default(),
             comparison: None,
             renewed_at: Time::ZERO,
             is_gone: false,
@@ -111,13 +111,13 @@ impl Fence {
 
     /// When the guard should install the fence's nftables table, for the first time or again.
     /// `None` if no installation is scheduled.
-    pub(crate) fn install_at(&self) -> Option<Time> {
+    pub(crate) fn next_installation_time(&self) -> Option<Time> {
         self.install_at
     }
 
     /// Schedules a new installation of the fence if an interface was added or renamed. It waits
     /// `SETTLE_TIME` for further ones.
-    pub(crate) fn record_change(&mut self, change: &InterfaceEvent, now: Time) {
+    pub(crate) fn schedule_install_if_new_interface(&mut self, change: &InterfaceEvent, now: Time) {
         match change {
             InterfaceEvent::Link(link) => {
                 let is_outdated =
@@ -139,7 +139,7 @@ impl Fence {
         let table = self.prepare_installation(vips, links);
         match self.apply_change(|_| table).await {
             Ok(()) => {
-                self.record_digest();
+                self.record_installed_table_hash();
                 self.missing = None;
                 self.install_at = None;
             }
@@ -152,14 +152,14 @@ impl Fence {
 
     /// Writes the fence's nftables table again after another program has removed it. It doesn't
     /// wait for the kernel, which is still busy with that program's changes: this node could lose
-    /// its VIPs meanwhile. If the kernel refuses, [`install_at`](Self::install_at) is due.
+    /// its VIPs meanwhile. If the kernel refuses, [`Self::next_installation_time`] is due.
     pub(crate) fn reinstall_without_waiting(&mut self, vips: &[FencedVip], links: &[Link]) {
         let table = self.prepare_installation(vips, links);
         self.restoration = Some(self.requests.send(table.encode()));
-        self.record_digest();
+        self.record_installed_table_hash();
     }
 
-    fn record_digest(&self) {
+    fn record_installed_table_hash(&self) {
         let digests = self.digests.clone();
         let name = self.table.name.clone();
         self.requests.run_on_thread(move |kernel| {
@@ -170,7 +170,7 @@ impl Fence {
 
     /// Starts to compare the fence's table in the kernel with what the guard has written.
     /// [`should_reinstall_after_removal`](Self::should_reinstall_after_removal) reads the result.
-    pub(crate) fn start_comparison(&mut self) {
+    pub(crate) fn start_comparing_table_with_kernel(&mut self) {
         let digests = self.digests.clone();
         let name = self.table.name.clone();
         self.comparison = Some(self.requests.run_on_thread(move |kernel| {
@@ -182,7 +182,7 @@ impl Fence {
         }));
     }
 
-    fn prepare_installation(&mut self, vips: &[FencedVip], links: &[Link]) -> Batch {
+    fn prepare_installation(&mut self, vips: &[FencedVip], links: &[Link]) -> NftBatch {
         self.check = None;
         self.comparison = None;
         self.restoration = None;
@@ -209,7 +209,7 @@ impl Fence {
 
     /// Renews these VIPs in the fence's nftables set `held` if that is due, and asks the kernel for
     /// which of them the fence lets packets pass. Does not wait for the reply.
-    pub(crate) fn renew_and_query_open_vips(&mut self, vips: Vec<VipIndex>, now: Time) {
+    pub(crate) fn renew_held_and_query_unblocked(&mut self, vips: Vec<VipIndex>, now: Time) {
         if !self.is_installed() || vips.is_empty() || self.check.is_some() {
             return;
         }
@@ -225,12 +225,15 @@ impl Fence {
                 Ok(())
             });
         }
-        self.check = Some((vips, self.requests.send(self.table.open_vips_request())));
+        self.check = Some((
+            vips,
+            self.requests.send(self.table.unblocked_vips_request()),
+        ));
     }
 
     /// Takes the result of the last query of the fence: each checked VIP, with whether the fence
     /// lets its packets pass. Empty until the kernel has replied.
-    pub(crate) fn take_open_states(&mut self) -> Vec<(VipIndex, bool)> {
+    pub(crate) fn take_whether_vips_are_unblocked(&mut self) -> Vec<(VipIndex, bool)> {
         let (Some((vips, reply)), None) = (&mut self.check, &self.missing) else {
             return Vec::new();
         };
@@ -241,7 +244,7 @@ impl Fence {
         self.check = None;
         match reply {
             Ok(open) => {
-                let open: BTreeSet<u32> = table::parse_open_vips(&open).collect();
+                let open: BTreeSet<u32> = table::parse_vips_unblocked_by_fence(&open).collect();
                 vips.into_iter()
                     .map(|vip| (vip, open.contains(&(vip.0 as u32))))
                     .collect()
@@ -265,7 +268,7 @@ impl Fence {
         }
         // If the removal fails, the fence stops blocking some seconds later, when its `held` set
         // expires.
-        let _ = self.apply_change(Table::build_removal).await;
+        let _ = self.apply_change(FenceTable::build_removal).await;
         self.missing = Some(reason);
         self.install_at = None;
     }
@@ -318,7 +321,7 @@ impl Fence {
     /// kernel. Fails if another program has removed the table.
     pub(crate) async fn apply_change(
         &self,
-        change: impl FnOnce(&Table) -> Batch,
+        change: impl FnOnce(&FenceTable) -> NftBatch,
     ) -> io::Result<()> {
         self.requests
             .send(change(&self.table).encode())

@@ -29,13 +29,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    self, Batch, EGRESS, Family, INGRESS, Key, TYPE_MARK, TableName, VERDICTS, element,
-    expiring_element, hook_device_list, jump_map_element,
+    self, EGRESS, Family, INGRESS, MapKeyType, NftBatch, TYPE_MARK, TableName, VERDICTS,
+    expiring_element, hook_device_list, jump_map_element, set_element,
 };
 use crate::netlink::renewal::{RenewableSet, add_renewable_set};
-use crate::netlink::rule::{Header, Meta, Rule};
+use crate::netlink::rule::{Header, Meta, NftRule};
 use crate::netlink::uapi::*;
-use crate::netlink::{Attributes, Version, octets};
+use crate::netlink::{Attributes, IpVersion, octets};
 use chinthe_core::Mac;
 use chinthe_core::timing::Timing;
 use chinthe_wire::beacon;
@@ -67,8 +67,8 @@ const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
 /// address.
 const TARGET_LINK_ADDRESS: [u8; 2] = [2, 1];
 
-/// The addresses, interface and state of one VIP, from which [`Table::build_installation`] builds
-/// the fence's rules for it.
+/// The addresses, interface and state of one VIP, from which [`FenceTable::build_installation`]
+/// builds the fence's rules for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FencedVip {
     pub(crate) addresses: Vec<IpAddr>,
@@ -89,21 +89,21 @@ pub(crate) struct FencedVip {
 /// Builds the requests for the fence's nftables table. `nft list table netdev NAME` shows the
 /// table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Table {
+pub(crate) struct FenceTable {
     pub(super) name: TableName,
     pub(super) timing: Timing,
 }
 
-impl Table {
+impl FenceTable {
     /// Builds the batch that replaces the fence's whole nftables table, with hooks on `interfaces`.
     /// A VIP's number in the table is its index in `vips`.
-    pub(super) fn build_installation(&self, vips: &[FencedVip], interfaces: &[String]) -> Batch {
-        let mut batch = Batch::replacement(
+    pub(super) fn build_installation(&self, vips: &[FencedVip], interfaces: &[String]) -> NftBatch {
+        let mut batch = NftBatch::replacement(
             FAMILY,
             &self.name,
             "the fence: blocks a held VIP if chinthe hangs, to prevent split brain",
         );
-        for version in Version::ALL {
+        for version in IpVersion::ALL {
             batch.add_set(
                 &version.name_with_version_suffix("vips"),
                 version.address,
@@ -125,12 +125,17 @@ impl Table {
             for open in [number, number | EXTENSION] {
                 batch.add_rule(
                     "beacons",
-                    &rule_renewing_open_on_beacon(number, open, vip, self.timing.fence_open_time()),
+                    &rule_keeping_fence_open_on_beacon(
+                        number,
+                        open,
+                        vip,
+                        self.timing.fence_open_time(),
+                    ),
                 );
             }
-            add_vip_chains(&mut batch, number, vip);
+            add_fence_chains_for_vip(&mut batch, number, vip);
             if let Some(open_for) = vip.open_for {
-                self.add_held_and_open_elements(&mut batch, &[(number, open_for)]);
+                self.add_vips_to_held_and_open_sets(&mut batch, &[(number, open_for)]);
             }
         }
         batch.add_elements(
@@ -142,7 +147,7 @@ impl Table {
             jump_elements_by_address(vips, IpAddr::is_ipv6, "vip"),
         );
         batch.add_rule("outgoing", &match_last_beacon_datagram().jump("beacons"));
-        for version in Version::ALL {
+        for version in IpVersion::ALL {
             let source = version.load_source(version.match_netdev_packet());
             batch.add_rule(
                 "outgoing",
@@ -165,12 +170,12 @@ impl Table {
         ];
         for (address, length, jumps) in claims.into_iter().filter(|(_, _, jumps)| !jumps.is_empty())
         {
-            let map = batch.add_anonymous_map(Key::Bytes(length), VERDICTS, &jumps);
+            let map = batch.add_anonymous_map(MapKeyType::Bytes(length), VERDICTS, &jumps);
             batch.add_rule("outgoing", &address.apply_anonymous_verdict_map(map));
         }
         // Only incoming IP packets are filtered. ARP packets always pass, because the guard has to
         // see which other machines claim a VIP.
-        for version in Version::ALL {
+        for version in IpVersion::ALL {
             let target = version.load_destination(version.match_netdev_packet());
             batch.add_rule(
                 "incoming",
@@ -201,31 +206,31 @@ impl Table {
             family: FAMILY,
             table: &self.name,
             name: "held",
-            lifetime: self.timing.rule_lifetime() + HELD_RENEWAL,
+            lifetime: self.timing.firewall_rule_lifetime() + HELD_RENEWAL,
         }
     }
 
     /// Builds the batch that removes the fence's nftables table, whether it exists or not.
-    pub(super) fn build_removal(&self) -> Batch {
-        Batch::removal(FAMILY, &self.name)
+    pub(super) fn build_removal(&self) -> NftBatch {
+        NftBatch::removal(FAMILY, &self.name)
     }
 
     /// Builds the batch that adds VIPs to the fence's set `held`, and lets the packets of each one
     /// pass for its given time. VIPs are given by their number in the table.
-    pub(crate) fn build_opening_for_vips(&self, vips: &[(u32, Duration)]) -> Batch {
+    pub(crate) fn build_unblocking_of_vips(&self, vips: &[(u32, Duration)]) -> NftBatch {
         // Remove the VIPs from both sets first, because adding an existing element does not renew
         // its timeout.
         let numbers: Vec<u32> = vips.iter().map(|(vip, _)| *vip).collect();
         let mut batch = self.build_removal_from_held_set(&numbers);
-        remove_vips_from_set(&mut batch, "open", &keys_with_extension_keys(&numbers));
-        self.add_held_and_open_elements(&mut batch, vips);
+        remove_vips_from_set(&mut batch, "open", &normal_and_extension_set_keys(&numbers));
+        self.add_vips_to_held_and_open_sets(&mut batch, vips);
         batch
     }
 
     /// Builds the batch that lets each VIP's packets pass the fence for at least its given time. It
     /// replaces the VIP's second element in the set `open`, which only the guard writes.
-    pub(crate) fn build_open_time_extension(&self, vips: &[(u32, Duration)]) -> Batch {
-        let mut batch = Batch::new(FAMILY, &self.name);
+    pub(crate) fn build_unblocked_time_extension(&self, vips: &[(u32, Duration)]) -> NftBatch {
+        let mut batch = NftBatch::new(FAMILY, &self.name);
         remove_vips_from_set(
             &mut batch,
             "open",
@@ -242,7 +247,7 @@ impl Table {
         batch
     }
 
-    fn add_held_and_open_elements(&self, batch: &mut Batch, vips: &[(u32, Duration)]) {
+    fn add_vips_to_held_and_open_sets(&self, batch: &mut NftBatch, vips: &[(u32, Duration)]) {
         let held = vips
             .iter()
             .map(|(vip, _)| expiring_element(*vip, self.held_set().lifetime));
@@ -264,18 +269,18 @@ impl Table {
 
     /// Builds the batch that closes the fence for these VIPs: the kernel drops their packets while
     /// they are in the set `held`.
-    pub(crate) fn build_closing_for_vips(&self, vips: &[u32]) -> Batch {
-        let mut batch = Batch::new(FAMILY, &self.name);
-        remove_vips_from_set(&mut batch, "open", &keys_with_extension_keys(vips));
+    pub(crate) fn build_blocking_of_vips(&self, vips: &[u32]) -> NftBatch {
+        let mut batch = NftBatch::new(FAMILY, &self.name);
+        remove_vips_from_set(&mut batch, "open", &normal_and_extension_set_keys(vips));
         batch
     }
 
     /// Builds the batch that restarts the timeouts of these VIPs in the fence's set `held`. It
     /// doesn't change whether their packets pass.
-    pub(super) fn build_held_set_renewal(&self, vips: &[u32]) -> Batch {
-        let mut batch = Batch::new(FAMILY, &self.name);
+    pub(super) fn build_held_set_renewal(&self, vips: &[u32]) -> NftBatch {
+        let mut batch = NftBatch::new(FAMILY, &self.name);
         remove_vips_from_set(&mut batch, "held", vips);
-        self.add_held_and_open_elements(
+        self.add_vips_to_held_and_open_sets(
             &mut batch,
             &vips
                 .iter()
@@ -287,31 +292,31 @@ impl Table {
 
     /// Builds the batch that stops filtering the packets of VIPs that this node does not hold any
     /// more.
-    pub(super) fn build_removal_from_held_set(&self, vips: &[u32]) -> Batch {
-        let mut batch = Batch::new(FAMILY, &self.name);
+    pub(super) fn build_removal_from_held_set(&self, vips: &[u32]) -> NftBatch {
+        let mut batch = NftBatch::new(FAMILY, &self.name);
         // Leave the VIPs in `open`. Otherwise a packet could find its VIP in `held` before the
         // change, miss it in `open` after the change, and be dropped.
         remove_vips_from_set(&mut batch, "held", vips);
         batch
     }
 
-    /// A netlink request for the VIPs whose packets the fence lets pass. [`parse_open_vips`] reads
-    /// the reply.
-    pub(super) fn open_vips_request(&self) -> Vec<u8> {
-        nf_tables::dump_elements(FAMILY, &self.name, "open")
+    /// A netlink request for the VIPs whose packets the fence lets pass.
+    /// [`parse_vips_unblocked_by_fence`] reads the reply.
+    pub(super) fn unblocked_vips_request(&self) -> Vec<u8> {
+        nf_tables::set_elements_dump_request(FAMILY, &self.name, "open")
     }
 }
 
 /// Adds the chains of a VIP: one for packets from and to it, and one for ARP and ND packets that
 /// claim it.
-fn add_vip_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
+fn add_fence_chains_for_vip(batch: &mut NftBatch, number: u32, vip: &FencedVip) {
     let packets = format!("vip{number}");
     let claims = format!("claim{number}");
-    let if_held = |rule: Rule| rule.load_constant_key(number).in_set("held");
+    let if_held = |rule: NftRule| rule.load_constant_as_set_key(number).in_set("held");
     batch.add_chain(&packets, "drop if held, but not open");
-    let if_closed = if_held(Rule::new())
+    let if_closed = if_held(NftRule::new())
         .not_in_set("open")
-        .load_constant_key(number | EXTENSION)
+        .load_constant_as_set_key(number | EXTENSION)
         .not_in_set("open");
     if !vip.is_suspended {
         batch.add_rule(
@@ -322,7 +327,7 @@ fn add_vip_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
         );
     }
     batch.add_chain(&claims, "only with the MAC address of the VIP's interface");
-    batch.add_rule(&claims, &Rule::new().jump(&packets));
+    batch.add_rule(&claims, &NftRule::new().jump(&packets));
     if vip.addresses.iter().any(IpAddr::is_ipv4) {
         // A request has to pass: the kernel asks with the VIP as the sender on each interface that a
         // packet from the VIP leaves.
@@ -358,7 +363,7 @@ fn jump_elements_by_address(
         .collect()
 }
 
-fn keys_with_extension_keys(vips: &[u32]) -> Vec<u32> {
+fn normal_and_extension_set_keys(vips: &[u32]) -> Vec<u32> {
     vips.iter()
         .flat_map(|vip| [*vip, vip | EXTENSION])
         .collect()
@@ -366,20 +371,23 @@ fn keys_with_extension_keys(vips: &[u32]) -> Vec<u32> {
 
 /// Adds the changes to `batch` that remove these VIPs' numbers from an nftables set, whether they
 /// are in it or not.
-fn remove_vips_from_set(batch: &mut Batch, set: &str, vips: &[u32]) {
+fn remove_vips_from_set(batch: &mut NftBatch, set: &str, vips: &[u32]) {
     // Add the elements first, because the kernel refuses to remove one that does not exist.
     batch.add_elements(
         set,
         vips.iter()
             .map(|vip| expiring_element(*vip, Duration::from_secs(1))),
     );
-    let keys: Vec<Attributes> = vips.iter().map(|vip| element(&vip.to_ne_bytes())).collect();
+    let keys: Vec<Attributes> = vips
+        .iter()
+        .map(|vip| set_element(&vip.to_ne_bytes()))
+        .collect();
     batch.remove_elements(set, &keys);
 }
 
 /// Adds a chain that sees all packets of some interfaces, and passes them to the chain `target`.
 fn add_interface_base_chain(
-    batch: &mut Batch,
+    batch: &mut NftBatch,
     chain: &str,
     hook: u32,
     interfaces: &[String],
@@ -389,12 +397,12 @@ fn add_interface_base_chain(
         .hook(hook, 0)
         .nested(NFTA_HOOK_DEVS, &hook_device_list(interfaces));
     batch.add_base_chain(chain, "filter", &hook, "all interfaces");
-    batch.add_rule(chain, &Rule::new().jump(target));
+    batch.add_rule(chain, &NftRule::new().jump(target));
 }
 
-/// Parses the kernel's reply to [`Table::open_vips_request`] into the numbers of the VIPs whose
-/// packets the fence lets pass.
-pub(super) fn parse_open_vips(reply: &[Vec<u8>]) -> impl Iterator<Item = u32> {
+/// Parses the kernel's reply to [`FenceTable::unblocked_vips_request`] into the numbers of the VIPs
+/// whose packets the fence lets pass.
+pub(super) fn parse_vips_unblocked_by_fence(reply: &[Vec<u8>]) -> impl Iterator<Item = u32> {
     let keys = reply
         .iter()
         .flat_map(|part| nf_tables::parse_element_keys(part));
@@ -404,29 +412,29 @@ pub(super) fn parse_open_vips(reply: &[Vec<u8>]) -> impl Iterator<Item = u32> {
 /// A rule that matches the last datagram of a beacon, which is the holder's multicast
 /// advertisement. Only that datagram is shorter than the full length. A beacon with many VIPs has
 /// many datagrams, and each would otherwise pass the rules of all VIPs.
-fn match_last_beacon_datagram() -> Rule {
+fn match_last_beacon_datagram() -> NftRule {
     let full_length = (MAX_DATAGRAM + UDP_HEADER) as u16;
     let ports = beacon::PORT.to_be_bytes().repeat(2);
-    Version::IPV4
+    IpVersion::IPV4
         .match_netdev_packet()
         .only_udp()
         .bytes_are(
             Header::Network,
-            Version::IPV4.destination_offset,
+            IpVersion::IPV4.destination_offset,
             &beacon::GROUP.octets(),
         )
         .bytes_are(Header::Transport, 0, &ports)
         .bytes_are_not(Header::Transport, 4, &full_length.to_be_bytes())
 }
 
-fn match_arp() -> Rule {
-    Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_ARP)
+fn match_arp() -> NftRule {
+    NftRule::new().meta_is(Meta::EtherType, &ETHERTYPE_ARP)
 }
 
-fn match_neighbour_advertisement() -> Rule {
-    let icmp = Version::IPV6
+fn match_neighbour_advertisement() -> NftRule {
+    let icmp = IpVersion::IPV6
         .match_netdev_packet()
-        .protocol_is(Version::IPV6.icmp);
+        .protocol_is(IpVersion::IPV6.icmp);
     icmp.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT)
 }
 
@@ -434,21 +442,21 @@ fn match_neighbour_advertisement() -> Rule {
 /// advertisement) leaves through its interface. It renews the VIP's `number` in the set `open`, but
 /// only while that set has the key given as `open`. So a beacon never reopens a fence that blocks
 /// the VIP.
-fn rule_renewing_open_on_beacon(
+fn rule_keeping_fence_open_on_beacon(
     number: u32,
     open: u32,
     vip: &FencedVip,
     timeout: Duration,
-) -> Rule {
+) -> NftRule {
     // Test the set `open` first. Half of these rules are for extensions, which most VIPs don't
     // have, so they end at their first test.
-    let mut rule = Rule::new();
+    let mut rule = NftRule::new();
     if !vip.is_suspended {
-        rule = rule.load_constant_key(open).in_set("open");
+        rule = rule.load_constant_as_set_key(open).in_set("open");
     }
     rule.meta_is(Meta::OutputInterface, &vip.interface)
-        .load_constant_key(number)
+        .load_constant_as_set_key(number)
         .in_set("held")
-        .load_constant_key(number)
+        .load_constant_as_set_key(number)
         .add_or_renew_in_set("open", timeout)
 }

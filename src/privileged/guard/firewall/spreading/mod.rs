@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use self::table::{Link, SpreadVip};
-use super::tables::Tables;
+use self::table::{SpreadVip, VipInterface};
+use super::tables::GuardNftTables;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::protocol::GuardConfig;
 use crate::netlink::nf_tables::parse_element_keys;
 use crate::netlink::{Reply, octets, request};
 use chinthe_config::ServedPorts;
-use chinthe_core::guard::{Guard, GuardEvent, Part, Reached, Shares, VipIndex};
+use chinthe_core::guard::{
+    ConnectionShares, Guard, GuardEvent, OptionalKernelFeature, SpreadCheckResult, VipIndex,
+};
 use chinthe_core::{Mac, VipId};
 use chinthe_wire::spread_check::SMALL;
 
@@ -26,10 +28,10 @@ const DATAGRAMS: usize = 4;
 /// Installs the nftables rules that spread each VIP's clients over the nodes. Also runs the spread
 /// check, which tests with datagrams whether the nodes can pass packets to each other. No method
 /// waits for the kernel.
-pub(crate) struct Spreading {
+pub(crate) struct ClientSpreading {
     ports: Vec<ServedPorts>,
     rule_lifetime: Duration,
-    shares: BTreeMap<VipId, Shares>,
+    shares: BTreeMap<VipId, ConnectionShares>,
     /// A VIP has `active = "all"`, and the daemon has not yet sent the nodes' shares of the
     /// clients. Until it does, the rules of an earlier guard stay.
     awaits_shares: bool,
@@ -45,18 +47,18 @@ pub(crate) struct Spreading {
     pub(crate) attempt: Option<JoinHandle<Vec<GuardEvent>>>,
 }
 
-impl Spreading {
-    pub(crate) fn new(config: &GuardConfig, tables: &mut Tables) -> Self {
+impl ClientSpreading {
+    pub(crate) fn new(config: &GuardConfig, tables: &mut GuardNftTables) -> Self {
         if config.vips.is_empty() {
-            tables.install_or_remove(Part::Spreading, None);
+            tables.install_or_remove(OptionalKernelFeature::Spreading, None);
         }
         Self {
             ports: config.spread_ports.clone(),
-            rule_lifetime: config.timing.rule_lifetime(),
+            rule_lifetime: config.timing.firewall_rule_lifetime(),
             shares: config
                 .vips
                 .iter()
-                .map(|vip| (vip.id, Shares::default()))
+                .map(|vip| (vip.id, ConnectionShares::default()))
                 .collect(),
             awaits_shares: config.vips.iter().any(|vip| vip.is_all_active),
             installed: Vec::new(),
@@ -66,7 +68,7 @@ impl Spreading {
         }
     }
 
-    pub(crate) fn set_shares(&mut self, vip: VipId, shares: Shares) {
+    pub(crate) fn set_shares(&mut self, vip: VipId, shares: ConnectionShares) {
         self.awaits_shares = false;
         self.is_outdated = true;
         self.shares.entry(vip).and_modify(|known| *known = shares);
@@ -78,7 +80,7 @@ impl Spreading {
         &mut self,
         guard: &Guard,
         interfaces: &Interfaces,
-        tables: &mut Tables,
+        tables: &mut GuardNftTables,
     ) {
         if self.awaits_shares {
             return;
@@ -91,7 +93,7 @@ impl Spreading {
             Some(SpreadVip {
                 shares: self.shares.get(&config.id)?.clone(),
                 addresses: config.addresses.clone(),
-                interface: Link {
+                interface: VipInterface {
                     index: link.index,
                     name: link.name.clone(),
                     mac: link.mac,
@@ -101,11 +103,11 @@ impl Spreading {
         let vips: Vec<SpreadVip> = vips.collect();
         let nodes = guard.reachability().cluster_node_macs();
         if vips != self.installed || *nodes != self.installed_nodes {
-            let name = tables.table_name(Part::Spreading);
+            let name = tables.table_name(OptionalKernelFeature::Spreading);
             let table = (!vips.is_empty()).then(|| {
                 table::build_spreading_table(&name, &vips, nodes, &self.ports, self.rule_lifetime)
             });
-            tables.install_or_remove(Part::Spreading, table);
+            tables.install_or_remove(OptionalKernelFeature::Spreading, table);
             self.installed = vips;
             self.installed_nodes.clone_from(nodes);
         }
@@ -120,7 +122,7 @@ impl Spreading {
         peers: &[(VipIndex, Mac)],
         guard: &Guard,
         interfaces: &Interfaces,
-        tables: &mut Tables,
+        tables: &mut GuardNftTables,
     ) {
         self.install_rules_if_changed(guard, interfaces, tables);
         if self.installed.is_empty() {
@@ -145,7 +147,9 @@ impl Spreading {
                 let source = sources.entry(path).or_insert_with(|| {
                     for size in [mtu; DATAGRAMS].into_iter().chain([SMALL]) {
                         // A send error looks like a missing reply.
-                        let _ = open.neighbours.send_spread_check(*address, size, peer);
+                        let _ = open
+                            .neighbours
+                            .send_spread_check_datagram(*address, size, peer);
                     }
                     *address
                 });
@@ -153,9 +157,9 @@ impl Spreading {
             }
             checks.push((vip, peer, mtu, sent_from));
         }
-        let name = tables.table_name(Part::Spreading);
+        let name = tables.table_name(OptionalKernelFeature::Spreading);
         if !checks.is_empty() {
-            let requests = table::returned_datagrams_requests(&name);
+            let requests = table::spread_check_result_requests(&name);
             let dump = tables.keeper.requests.run_on_thread(move |socket| {
                 let replies = requests
                     .iter()
@@ -177,15 +181,17 @@ impl Spreading {
                         })
                     };
                     let reached = match (has_returned(mtu), has_returned(SMALL)) {
-                        (true, _) => Reached::ByAll,
-                        (false, true) => Reached::BySmall(mtu),
-                        (false, false) => Reached::ByNone,
+                        (true, _) => SpreadCheckResult::ByAll,
+                        (false, true) => SpreadCheckResult::BySmall(mtu),
+                        (false, false) => SpreadCheckResult::ByNone,
                     };
                     GuardEvent::SpreadingChecked(vip, peer, reached)
                 });
                 results.collect()
             }));
         }
-        tables.keeper.renew_table_lifetimes(Part::Spreading);
+        tables
+            .keeper
+            .renew_table_lifetimes(OptionalKernelFeature::Spreading);
     }
 }

@@ -18,17 +18,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::guard::firewall::ring::{TTL_RANGE, initial_ttl_for_steps};
+use crate::guard::firewall::ring::{TTL_RANGE, initial_ttl_for_ring_hops};
 use crate::netlink::nf_tables::{
-    Batch, Family, INGRESS, Key, TYPE_MAC, TableName, dump_elements, element, map_element,
+    Family, INGRESS, MapKeyType, NftBatch, TYPE_MAC, TableName, map_element, set_element,
+    set_elements_dump_request,
 };
 use crate::netlink::renewal::expire_rules_unless_renewed;
-use crate::netlink::rule::{Header, Meta, Rule, SOURCE_PORT};
+use crate::netlink::rule::{Header, Meta, NftRule, SOURCE_PORT};
 use crate::netlink::uapi::NFTA_HOOK_DEV;
-use crate::netlink::{Version, octets};
+use crate::netlink::{IpVersion, octets};
 use chinthe_config::{ServedPorts, Transport};
 use chinthe_core::Mac;
-use chinthe_core::guard::Shares;
+use chinthe_core::guard::ConnectionShares;
 use chinthe_core::timing::LEASE_RENEWAL;
 use chinthe_wire::spread_check;
 
@@ -50,12 +51,12 @@ const REACHED: Duration = LEASE_RENEWAL.saturating_add(Duration::from_millis(400
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SpreadVip {
     pub(super) addresses: Vec<IpAddr>,
-    pub(super) shares: Shares,
-    pub(super) interface: Link,
+    pub(super) shares: ConnectionShares,
+    pub(super) interface: VipInterface,
 }
 
 impl SpreadVip {
-    fn addresses_of(&self, version: Version) -> impl Iterator<Item = IpAddr> {
+    fn addresses_of(&self, version: IpVersion) -> impl Iterator<Item = IpAddr> {
         self.addresses
             .iter()
             .copied()
@@ -65,7 +66,7 @@ impl SpreadVip {
 
 /// The interface of a VIP.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Link {
+pub(super) struct VipInterface {
     pub(super) index: u32,
     pub(super) name: String,
     pub(super) mac: Mac,
@@ -79,17 +80,17 @@ pub(super) fn build_spreading_table(
     nodes: &BTreeSet<Mac>,
     ports: &[ServedPorts],
     lifetime: Duration,
-) -> Batch {
-    let mut batch = Batch::replacement(
+) -> NftBatch {
+    let mut batch = NftBatch::replacement(
         FAMILY,
         name,
         "checks that the nodes can pass packets on; with active = all, gives each node its share",
     );
     expire_rules_unless_renewed(&mut batch, lifetime);
-    for version in Version::ALL {
+    for version in IpVersion::ALL {
         let elements =
             version.address_set_elements(vips.iter().flat_map(|vip| &vip.addresses).copied());
-        batch.add_fixed_set(
+        batch.add_non_expiring_set(
             &version.name_with_version_suffix("vips"),
             version.address,
             elements,
@@ -101,13 +102,13 @@ pub(super) fn build_spreading_table(
         );
     }
     if !ports.is_empty() {
-        batch.add_fixed_set(
+        batch.add_non_expiring_set(
             "nodes",
             (TYPE_MAC, 6),
-            nodes.iter().map(|mac| element(&mac.0)),
+            nodes.iter().map(|mac| set_element(&mac.0)),
         );
     }
-    let mut interfaces = BTreeMap::<&Link, Vec<&SpreadVip>>::new();
+    let mut interfaces = BTreeMap::<&VipInterface, Vec<&SpreadVip>>::new();
     for vip in vips {
         interfaces.entry(&vip.interface).or_default().push(vip);
     }
@@ -122,7 +123,7 @@ pub(super) fn build_spreading_table(
             &hook,
             "packets for a VIP, on its interface",
         );
-        for version in Version::ALL {
+        for version in IpVersion::ALL {
             let all = vips.iter().flat_map(|vip| vip.addresses_of(version));
             let addresses: Vec<_> = all.collect();
             if !addresses.is_empty() && !ports.is_empty() {
@@ -136,29 +137,30 @@ pub(super) fn build_spreading_table(
 
 /// The requests that dump the address and the size of the test datagrams that have come back, one
 /// for each IP version.
-pub(super) fn returned_datagrams_requests(name: &TableName) -> [Vec<u8>; 2] {
-    Version::ALL
-        .map(|version| dump_elements(FAMILY, name, &version.name_with_version_suffix("reached")))
+pub(super) fn spread_check_result_requests(name: &TableName) -> [Vec<u8>; 2] {
+    IpVersion::ALL.map(|version| {
+        set_elements_dump_request(FAMILY, name, &version.name_with_version_suffix("reached"))
+    })
 }
 
 /// A rule that matches Ethernet frames of an IP version. It tests the interface type because nft(8)
 /// otherwise can't read its own listing of a rule that changes MAC addresses.
-fn match_ethernet_frame(version: Version) -> Rule {
-    let ethernet = Rule::new().meta_is(Meta::InputType, &libc::ARPHRD_ETHER.to_ne_bytes());
+fn match_ethernet_frame(version: IpVersion) -> NftRule {
+    let ethernet = NftRule::new().meta_is(Meta::InputType, &libc::ARPHRD_ETHER.to_ne_bytes());
     ethernet.meta_is(Meta::EtherType, &version.ether_type)
 }
 
 fn add_client_spreading_rules(
-    batch: &mut Batch,
+    batch: &mut NftBatch,
     ingress: &str,
-    version: Version,
-    link: &Link,
+    version: IpVersion,
+    link: &VipInterface,
     vips: &[&SpreadVip],
     ports: &[ServedPorts],
 ) {
     // Group the VIPs that have the same shares, so that they need only one rule. Usually that is
     // all of them.
-    let mut groups = BTreeMap::<&Shares, Vec<IpAddr>>::new();
+    let mut groups = BTreeMap::<&ConnectionShares, Vec<IpAddr>>::new();
     for vip in vips
         .iter()
         .filter(|vip| vip.shares.nodes.iter().any(|mac| *mac != link.mac))
@@ -175,7 +177,7 @@ fn add_client_spreading_rules(
     );
     for (number, (shares, addresses)) in groups.iter().enumerate() {
         let set = format!("{by_hash}_{number}");
-        batch.add_fixed_set(
+        batch.add_non_expiring_set(
             &set,
             version.address,
             version.address_set_elements(addresses.iter().copied()),
@@ -186,7 +188,7 @@ fn add_client_spreading_rules(
         let unmarked = version
             .load_ttl(version.match_netdev_packet())
             .outside(&TTL_RANGE.0, &TTL_RANGE.1);
-        let marked = version.set_ttl(unmarked, initial_ttl_for_steps(shares.steps));
+        let marked = version.set_ttl(unmarked, initial_ttl_for_ring_hops(shares.steps));
         batch.add_rule(
             &to_node,
             &marked.with_comment("the TTL marks the packet as spread"),
@@ -207,7 +209,7 @@ fn add_client_spreading_rules(
         let others: Vec<_> = others
             .map(|(bucket, mac)| map_element(&bucket.to_ne_bytes(), &mac.0))
             .collect();
-        let nodes = batch.add_anonymous_map(Key::Number, (TYPE_MAC, 6), &others);
+        let nodes = batch.add_anonymous_map(MapKeyType::Number, (TYPE_MAC, 6), &others);
         let to_vip = version
             .load_destination(match_ethernet_frame(version))
             .in_set(&set);
@@ -221,8 +223,13 @@ fn add_client_spreading_rules(
         };
         let node = client
             .hash(length, buckets.len() as u32, SEED)
-            .look_up_in(nodes, 0);
-        batch.add_rule(&by_hash, &node.store(Header::Link, 0, 6).jump(&to_node));
+            .look_up_in_anonymous_map(nodes, 0);
+        batch.add_rule(
+            &by_hash,
+            &node
+                .write_loaded_bytes_to_packet(Header::Link, 0, 6)
+                .jump(&to_node),
+        );
     }
 
     batch.add_chain(&by_port, "only the ports of services are spread");
@@ -263,7 +270,7 @@ fn add_client_spreading_rules(
 
 /// Continues `rule` if the header of `transport` directly follows the IP header. That excludes IPv6
 /// fragments.
-fn only_with_transport_header(rule: Rule, version: Version, transport: Transport) -> Rule {
+fn only_with_transport_header(rule: NftRule, version: IpVersion, transport: Transport) -> NftRule {
     rule.bytes_are(
         Header::Network,
         version.protocol_offset,
@@ -272,10 +279,10 @@ fn only_with_transport_header(rule: Rule, version: Version, transport: Transport
 }
 
 fn add_spread_check_rules(
-    batch: &mut Batch,
+    batch: &mut NftBatch,
     ingress: &str,
-    version: Version,
-    link: &Link,
+    version: IpVersion,
+    link: &VipInterface,
     addresses: &[IpAddr],
 ) {
     let Some(foreign) = addresses
@@ -317,17 +324,19 @@ fn add_spread_check_rules(
         with_foreign_at(version.destination_offset).meta_is(Meta::PacketType, &[libc::PACKET_HOST]);
     let request = version.load_source(request).in_set(&vips);
     // Swap the source and destination addresses. That leaves the checksums valid.
-    let swapped =
-        version
-            .load_source(request)
-            .store(Header::Network, version.destination_offset, length);
-    let swapped =
-        swapped
-            .load_bytes(&foreign)
-            .store(Header::Network, version.source_offset, length);
+    let swapped = version.load_source(request).write_loaded_bytes_to_packet(
+        Header::Network,
+        version.destination_offset,
+        length,
+    );
+    let swapped = swapped.load_bytes(&foreign).write_loaded_bytes_to_packet(
+        Header::Network,
+        version.source_offset,
+        length,
+    );
     let back = swapped
         .load(Header::Link, 6, 6, 0)
-        .store(Header::Link, 0, 6);
+        .write_loaded_bytes_to_packet(Header::Link, 0, 6);
     let rule = send_out_with_own_mac(batch, back, version, link, addresses);
     batch.add_rule(
         ingress,
@@ -338,17 +347,19 @@ fn add_spread_check_rules(
 /// Completes `rule` so that it sends a packet for one of `addresses` out of the interface, with
 /// this machine's MAC address as the source.
 fn send_out_with_own_mac(
-    batch: &mut Batch,
-    rule: Rule,
-    version: Version,
-    link: &Link,
+    batch: &mut NftBatch,
+    rule: NftRule,
+    version: IpVersion,
+    link: &VipInterface,
     addresses: &[IpAddr],
-) -> Rule {
+) -> NftRule {
     let interfaces =
         batch.add_interface_map(version, addresses.iter().map(|vip| (*vip, link.index)));
-    let from_here = rule.load_bytes(&link.mac.0).store(Header::Link, 6, 6);
+    let from_here = rule
+        .load_bytes(&link.mac.0)
+        .write_loaded_bytes_to_packet(Header::Link, 6, 6);
     version
         .load_destination(from_here)
-        .look_up_in(interfaces, 0)
+        .look_up_in_anonymous_map(interfaces, 0)
         .send_out_of_loaded_interface()
 }
