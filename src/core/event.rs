@@ -315,7 +315,7 @@ pub struct MemberGossip {
     /// The address of the member's admin server, if other machines can reach it.
     pub admin: Option<SocketAddr>,
     /// The nodes that the member has on record but that don't run: its
-    /// [`Roster::absent_node_records`](crate::Roster::absent).
+    /// [`Roster::absent_node_records`](crate::Roster::absent_node_records).
     pub absent_nodes: Vec<(MemberId, NodeRecord)>,
     /// The stamps of the operator overrides whose backend, VIP or node the member doesn't have: its
     /// [`Core::orphaned_overrides`](crate::Core::orphaned_overrides).

@@ -336,7 +336,7 @@ impl GuardSupervisor {
                     .for_each(|vip| self.queue_node_traffic_shares_order(vip));
             }
             Report::Refused { error, hint } => {
-                self.handle_guard_loss(&GuardError::Refused { error, hint })
+                self.handle_guard_loss(&GuardError::Refused { error, hint });
             }
             Report::Vip(vip, VipReport::Removed) if core.vip(vip).is_some() => {
                 metrics

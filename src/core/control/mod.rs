@@ -202,7 +202,7 @@ impl Core {
             Input::OtherVersion => node.record_message_of_incompatible_version(now),
             Input::Contact(address) => node.roster.record_possible_node_at(address, now),
             Input::SeedResolved { host, addresses } => {
-                node.roster.record_seed_dns_result(&host, &addresses)
+                node.roster.record_seed_dns_result(&host, &addresses);
             }
             Input::Gossip {
                 member,
@@ -225,11 +225,11 @@ impl Core {
 
             Input::Held { vip, until } => self.record_confirmed_hold(vip, until, now),
             Input::Released { vip } => {
-                self.with_vip(vip, now, VipInstance::record_addresses_released)
+                self.with_vip(vip, now, VipInstance::record_addresses_released);
             }
             Input::HoldLost { vip, cause } => {
                 self.with_vip(vip, now, |vip, context| {
-                    vip.record_hold_lost(cause, context)
+                    vip.record_hold_lost(cause, context);
                 });
             }
             Input::AddressProbed {
@@ -258,7 +258,7 @@ impl Core {
             Input::ConnectionsCounted { vip, connections } => {
                 effects.revision += 1;
                 self.with_vip(vip, now, |vip, _| {
-                    vip.resets.record_connection_count(connections)
+                    vip.resets.record_connection_count(connections);
                 });
             }
             Input::ResetConfirmed { vip, reset } => {
@@ -271,10 +271,10 @@ impl Core {
                 }
             }
             Input::Hidden { vip } => self.with_vip(vip, now, |vip, _| {
-                vip.resets.record_addresses_were_missing()
+                vip.resets.record_addresses_were_missing();
             }),
             Input::NotDraining { vip } => {
-                self.with_vip(vip, now, VipInstance::record_arp_hiding_refused)
+                self.with_vip(vip, now, VipInstance::record_arp_hiding_refused);
             }
             Input::RingRefused(is_refused) => {
                 for vip in &mut self.vips {
@@ -284,7 +284,7 @@ impl Core {
             Input::Reached { vip, reached } => {
                 effects.revision += 1;
                 self.with_vip(vip, now, |vip, _| {
-                    vip.ring_view.record_test_packet_result(reached)
+                    vip.ring_view.record_test_packet_result(reached);
                 });
             }
             Input::Neighbour { vip, address } => {
@@ -681,7 +681,7 @@ impl Core {
         for index in due {
             let mut samples = Vec::new();
             self.with_vip_at(*index, now, |vip, context| {
-                samples = vip.measure_indicators(context)
+                samples = vip.measure_indicators(context);
             });
             for sample in samples {
                 self.node.results.record(sample, now);
@@ -819,7 +819,7 @@ impl Core {
         step: impl FnOnce(&mut Election, &election::ElectionSituation<'_>),
     ) {
         self.with_vip(vip, now, |vip, context| {
-            vip.run_election_step(context, step)
+            vip.run_election_step(context, step);
         });
     }
 

@@ -58,7 +58,7 @@ impl Core {
             Message::Grant(grant) => self.receive_grant(from, &grant, now),
             Message::Connections(list) => {
                 self.waiting_clients
-                    .store_connection_list(from, incarnation, list, now)
+                    .store_connection_list(from, incarnation, list, now);
             }
         }
     }

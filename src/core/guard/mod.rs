@@ -727,10 +727,10 @@ impl Guard {
                 );
             }
             PlannedStep::SuspendFence(vip, is_suspended) => {
-                self.set_fence_suspended(vip, is_suspended)
+                self.set_fence_suspended(vip, is_suspended);
             }
             PlannedStep::FenceOpened(vips) => {
-                self.plan_adding_addresses(self.filter_held_vips(&vips, now))
+                self.plan_adding_addresses(self.filter_held_vips(&vips, now));
             }
             PlannedStep::AddAddresses(vips) => {
                 self.refused.clear();
@@ -740,7 +740,7 @@ impl Guard {
                 );
             }
             PlannedStep::AddressesAdded { vips, drained } => {
-                self.finish_acquiring_vips(&vips, drained)
+                self.finish_acquiring_vips(&vips, drained);
             }
             PlannedStep::Confirm(vips) => {
                 for vip in self.filter_held_vips(&vips, now) {
@@ -807,7 +807,7 @@ impl Guard {
                 );
             }
             PlannedStep::Remove(vips, reason) => {
-                self.end_holds_and_remove_addresses(vips, reason, now)
+                self.end_holds_and_remove_addresses(vips, reason, now);
             }
             PlannedStep::Removed(ended, reason) => self.finish_address_removal(ended, reason, now),
             PlannedStep::Exit => self.plan_process_exit(now),

@@ -312,7 +312,7 @@ impl IndicatorResults {
                 match own.indicator {
                     Indicator::Check(check) => effects.push(Output::RunCheck { check }),
                     Indicator::Service(service) => {
-                        services.recheck_backends_to_compare_with_peer(service, effects)
+                        services.recheck_backends_to_compare_with_peer(service, effects);
                     }
                     _ => {}
                 }

@@ -270,7 +270,9 @@ impl Members {
         match &news {
             AdvertisementChanges::Member => self.rebuild_all_vip_summaries(),
             AdvertisementChanges::Vips(vips) => {
-                vips.iter().for_each(|vip| self.rebuild_vip_summary(*vip))
+                for vip in vips {
+                    self.rebuild_vip_summary(*vip);
+                }
             }
         }
         Some(news)

@@ -209,7 +209,7 @@ impl Overrides {
         match self.entries.get(&key) {
             Some(known) if known.stamp >= entry.stamp => return Ok(false),
             None if self.entries.len() >= MAX_OVERRIDES => {
-                self.evict_oldest_obsolete(entry.stamp)?
+                self.evict_oldest_obsolete(entry.stamp)?;
             }
             Some(_) | None => {}
         }

@@ -87,7 +87,7 @@ impl AddedAddresses {
                 }
             }
             VipReport::Answered { mac, by_ip } => {
-                election.handle_probe_reply(mac, by_ip, &situation)
+                election.handle_probe_reply(mac, by_ip, &situation);
             }
             VipReport::Held { until, term } if term == election.term() => {
                 election.handle_hold_confirmed(until, &situation);

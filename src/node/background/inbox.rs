@@ -320,7 +320,7 @@ mod tests {
         let report = || {
             sender.send(DriverNotification::Proxy(ProxyReport::NoBackend {
                 service,
-            }))
+            }));
         };
         (0..CAPACITY).for_each(|_| report());
         sender.send(DriverNotification::Terminate);

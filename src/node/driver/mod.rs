@@ -567,10 +567,10 @@ impl Driver {
                     let _ = answer.send(self.baseline_for_config_trial());
                 }
                 DriverNotification::StartNewDaemon(reason) => {
-                    upgrade::start_new_daemon(self, reason)
+                    upgrade::start_new_daemon(self, reason);
                 }
                 DriverNotification::Reload(checked, requester) => {
-                    self.finish_reload(checked, requester)
+                    self.finish_reload(checked, requester);
                 }
                 DriverNotification::InvalidFiles(error) => self.report.incidents.file_error = error,
                 DriverNotification::AcceptSecrets(secrets) => self
@@ -603,7 +603,7 @@ impl Driver {
                         answer.send(self.services.old_daemons.request_connection_lists(service));
                 }
                 DriverNotification::Refresh(answer) => {
-                    self.report.status.request_snapshot(Some(answer))
+                    self.report.status.request_snapshot(Some(answer));
                 }
                 DriverNotification::Terminate => self.begin_stop(None),
             }

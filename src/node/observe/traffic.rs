@@ -16,7 +16,7 @@ const SILENT_CONNECTIONS: u64 = 10;
 /// That excludes a single burst, such as that of a port scanner.
 const SILENT_TIME: Duration = Duration::from_secs(10);
 /// The longest time for which a closed TCP connection keeps its source port, in the state
-/// TIME_WAIT.
+/// `TIME_WAIT`.
 const TIME_WAIT: Duration = Duration::from_secs(66);
 
 /// Compares successive readings of the proxy's counters, to detect backends that are full or don't
@@ -130,7 +130,7 @@ impl TrafficWatch {
     }
 
     /// Whether the source ports for some backend may still be used up: the last shortage is so
-    /// recent that closed connections can still block ports in TIME_WAIT.
+    /// recent that closed connections can still block ports in `TIME_WAIT`.
     pub(crate) fn may_lack_source_ports(&self, now: Time) -> bool {
         let mut shortages = self.port_shortages.values();
         shortages.any(|(_, at)| now.since(*at) < TIME_WAIT + RECENT)

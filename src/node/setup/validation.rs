@@ -189,7 +189,7 @@ pub(crate) fn check_config_against_host(
     refuse_reload_if_kernel_cannot_forward(config, &identity.name, before)?;
     match before {
         NodeStateAtValidation::Stopped => {
-            check_ports_are_free(config, identity, &RunningNodeFacts::default())?
+            check_ports_are_free(config, identity, &RunningNodeFacts::default())?;
         }
         // After a crash, a port that another program has taken doesn't prevent the start. The node
         // runs without that listener, and reports it.

@@ -331,7 +331,7 @@ impl ReplacedDaemon {
             }
             match self.link.receive(now + REPORT_INTERVAL) {
                 Ok((UpgradeMessage::Abandon(addresses), _)) => {
-                    proxy.abandon_connections(None, &addresses)
+                    proxy.abandon_connections(None, &addresses);
                 }
                 Ok((UpgradeMessage::CloseUdpListeners, _)) => proxy.close_listeners(),
                 Ok((UpgradeMessage::List(service), Some(socket))) => {

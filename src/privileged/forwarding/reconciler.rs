@@ -193,7 +193,7 @@ impl ConntrackReconciler {
             }
             match self.desired.needed_repair(entry) {
                 Some(ConntrackRepair::Remove) => {
-                    self.replica.remove_entry_and_close_everywhere(entry.key)
+                    self.replica.remove_entry_and_close_everywhere(entry.key);
                 }
                 // A client's reset outside the window has shortened this timeout, without an event.
                 // The new holder has not seen the reset, and would keep the source port for days.
@@ -206,7 +206,7 @@ impl ConntrackReconciler {
                 }
                 Some(ConntrackRepair::Renew) => self.replica.renew_entry_timeout(entry.key),
                 None if entry.is_liberal => {
-                    self.replica.correct_timeout_after_vip_move(entry, began)
+                    self.replica.correct_timeout_after_vip_move(entry, began);
                 }
                 None => {}
             }

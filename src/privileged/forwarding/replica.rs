@@ -232,7 +232,7 @@ impl ReplicatedConnections {
             EntryState::Opening if is_held => self.close_everywhere(key),
             EntryState::Opening => {}
             EntryState::Ended if is_held || self.was_forwarded_before_vip_release(key) => {
-                self.close_connection_ended_in_kernel(key)
+                self.close_connection_ended_in_kernel(key);
             }
             EntryState::Expired if is_held => self.close_connection_ended_in_kernel(key),
             // The connection continues, so add its entry again. Either another program has deleted
@@ -434,7 +434,7 @@ impl ReplicatedConnections {
             ReplicationMessage::Next { stream, number } => {
                 match peer.outgoing.as_mut().filter(|own| own.stream == stream) {
                     Some(outgoing) => {
-                        self.progress += u64::from(outgoing.handle_confirmation(number, now))
+                        self.progress += u64::from(outgoing.handle_confirmation(number, now));
                     }
                     None => self
                         .replies
@@ -442,7 +442,7 @@ impl ReplicatedConnections {
                 }
             }
             ReplicationMessage::Unknown { stream } => {
-                peer.incoming.restart_if_unknown_to_sender(stream)
+                peer.incoming.restart_if_unknown_to_sender(stream);
             }
             ReplicationMessage::Changes {
                 stream,

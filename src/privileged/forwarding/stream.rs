@@ -35,7 +35,7 @@ const MAX_DELAY: Duration = Duration::from_millis(100);
 /// arrives.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of unsent changes in a replication stream, beside those of the bulk sync.
-/// With more, the recipient [is too far behind](Outgoing::is_recipient_too_far_behind).
+/// With more, the recipient [is too far behind](ReplicationSender::is_recipient_too_far_behind).
 const MAX_WAITING: usize = 1_000_000;
 
 /// The sending end of a replication stream.

@@ -367,7 +367,7 @@ pub(crate) fn run_confined_helper_process(
         log::error(format!(
             "the {} process failed: {error}",
             role.subcommand_name()
-        ))
+        ));
     });
     outcome.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }

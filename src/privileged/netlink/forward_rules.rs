@@ -219,7 +219,7 @@ fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
                 }
             }
             "match" => {
-                conditions.extend(parse_iptables_match(data).unwrap_or(vec![Condition::Unknown]))
+                conditions.extend(parse_iptables_match(data).unwrap_or(vec![Condition::Unknown]));
             }
             "immediate" => action = read_verdict(data).unwrap_or(action),
             "reject" => action = Action::Drop,

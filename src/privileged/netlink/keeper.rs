@@ -260,7 +260,7 @@ impl NftTableKeeper {
         for (position, table) in desired.tables.iter().enumerate() {
             match installed.get(position) {
                 Some(old) if old.has_same_rules_as(table) => {
-                    changes.extend(table.set_element_changes())
+                    changes.extend(table.set_element_changes());
                 }
                 None if table.is_removal() => leftovers.push(table.encode()),
                 _ => changes.push(table.clone()),

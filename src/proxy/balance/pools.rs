@@ -41,7 +41,7 @@ fn is_tried(target: &PoolTarget, tried: &[EndpointId]) -> bool {
     tried.contains(&target.endpoint())
 }
 
-/// The [`Pools`] as all workers share them, ordered by [`ServiceIndex`]. Only the numbers of open
+/// The [`Pools`](chinthe_core::Pools) as all workers share them, ordered by [`ServiceIndex`]. Only the numbers of open
 /// connections change.
 #[derive(Debug, Default)]
 pub(crate) struct PoolTable {

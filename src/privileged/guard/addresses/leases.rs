@@ -315,7 +315,7 @@ impl AddressLeases {
                 .iter()
                 .filter(|address| !is_foreign(address));
             ours.for_each(|address| {
-                batch.remove_address(interfaces.interface_of_vip(*vip).index(), *address)
+                batch.remove_address(interfaces.interface_of_vip(*vip).index(), *address);
             });
         }
         // Report a VIP that has none of its addresses: they expired or were removed while no guard

@@ -23,7 +23,7 @@
 //! The rules keep no state about connections: they ask the kernel for the packet's socket. The
 //! expression `socket` also finds listeners, so they use `tproxy`. It looks for the connection
 //! first, then for a listener at an address of its choice, and fails unless the socket has
-//! `IP_TRANSPARENT`. The proxy's sockets have that option, and so has the [decoy](decoy_address), a
+//! `IP_TRANSPARENT`. The proxy's sockets have that option, and so has the [decoy](tproxy_decoy_address), a
 //! listener that gets no packet:
 //!
 //! | the packet belongs to | `tproxy` to an unused port | `tproxy` to the decoy |

@@ -288,7 +288,7 @@ impl GuardProcess {
             }
             GuardAction::AddAddresses(vips) => leases.add_addresses(&vips, guard, interfaces).await,
             GuardAction::RemoveAddresses(vips) => {
-                leases.remove_addresses(&vips, guard, interfaces).await
+                leases.remove_addresses(&vips, guard, interfaces).await;
             }
             GuardAction::RemoveFromLoopback(vips) => {
                 leases.remove_from_loopback(&vips, guard, interfaces).await;
@@ -300,14 +300,14 @@ impl GuardProcess {
             GuardAction::AwaitRenewal => {
                 reporter
                     .await_with_heartbeats(leases.await_renewal(guard))
-                    .await
+                    .await;
             }
             GuardAction::UpdateRingRules => firewall.update_ring_rules(guard, interfaces).await,
             GuardAction::CountConnections(vip, reset) => {
-                self.connections.queue_count_and_reset(vip, reset)
+                self.connections.queue_count_and_reset(vip, reset);
             }
             GuardAction::ResetConnections(vips) => {
-                connections::reset_all_connections(&vips, guard.vips())
+                connections::reset_all_connections(&vips, guard.vips());
             }
 
             GuardAction::InstallFence => firewall.install_fence(guard.vips(), interfaces).await,
@@ -351,11 +351,11 @@ impl GuardProcess {
                 );
             }
             GuardAction::ReadNetworks => {
-                network::pass_neighbours_to_guard(interfaces, &self.routing, guard)
+                network::pass_neighbours_to_guard(interfaces, &self.routing, guard);
             }
             GuardAction::ReadRoutes => self.routing.schedule_early_table_read(),
             GuardAction::Ask(at, machines) => {
-                network::send_neighbour_requests(machines, &interfaces.all[at])
+                network::send_neighbour_requests(machines, &interfaces.all[at]);
             }
             GuardAction::CheckSpreading(peers) => {
                 self.spreading.start_spread_check_attempt(
