@@ -1,4 +1,4 @@
-//! The contenders: chinthe and other proxies, each in a good configuration.
+//! The contenders: chinthe and other proxies in good configurations, and haproxy's defaults.
 
 use std::fs::{self, File, Permissions};
 use std::io::{Read, Write};
@@ -21,10 +21,10 @@ use crate::process::Family;
 pub(crate) enum Contender {
     /// No proxy: the limit of the load generator.
     Direct,
-    /// `option splice-auto`: the reference for the ratios of TCP.
+    /// With its defaults, it copies all data through buffers of 16 kB.
     Haproxy,
-    /// `option splice-request` and `splice-response`.
-    HaproxySplice,
+    /// `option splice-auto` with pipes as large as chinthe's: the reference for the ratios of TCP.
+    HaproxyTuned,
     /// `stream`, with `reuseport`: the reference for the ratios of UDP.
     Nginx,
     /// `tokio::io::copy_bidirectional` with a task per connection.
@@ -40,7 +40,7 @@ impl Contender {
     pub(crate) const ALL: [Self; 7] = [
         Self::Direct,
         Self::Haproxy,
-        Self::HaproxySplice,
+        Self::HaproxyTuned,
         Self::Nginx,
         Self::Tokio,
         Self::Chinthe,
@@ -51,7 +51,7 @@ impl Contender {
         match self {
             Self::Direct => "direct",
             Self::Haproxy => "haproxy",
-            Self::HaproxySplice => "haproxy-splice",
+            Self::HaproxyTuned => "haproxy-tuned",
             Self::Nginx => "nginx",
             Self::Tokio => "tokio",
             Self::Chinthe => "chinthe",
@@ -64,16 +64,16 @@ impl Contender {
     pub(crate) fn is_for(self, job: Job) -> bool {
         match self {
             Self::ChintheCubic => matches!(job, Job::Down | Job::Up),
-            Self::HaproxySplice => matches!(job, Job::Down | Job::Up | Job::Requests),
+            Self::Haproxy => matches!(job, Job::Down | Job::Up | Job::Requests),
             Self::ChintheWith(..) => job == Job::Connections,
             Self::Direct => job != Job::Idle,
-            Self::Haproxy | Self::Nginx | Self::Tokio | Self::Chinthe => true,
+            Self::HaproxyTuned | Self::Nginx | Self::Tokio | Self::Chinthe => true,
         }
     }
 
     fn program(self) -> &'static str {
         match self {
-            Self::Haproxy | Self::HaproxySplice => "haproxy",
+            Self::Haproxy | Self::HaproxyTuned => "haproxy",
             Self::Nginx => "nginx",
             Self::Direct
             | Self::Tokio
@@ -129,8 +129,8 @@ pub(crate) fn start_on(
 ) -> Result<Running> {
     let address = SocketAddr::from((machine.address(), 80));
     let directory = machine.run_directory();
-    let plain = if contender == Contender::Haproxy {
-        haproxy(&["option splice-auto"], 1, address, &[backend], directory)?
+    let plain = if contender.program() == "haproxy" {
+        haproxy(contender, &[], 1, address, &[backend], directory)?
     } else if is_udp {
         let additions = ["multi_accept on;", "udp", "proxy_responses 1;"];
         nginx(additions, 1, address, &[backend], directory)?
@@ -185,20 +185,9 @@ impl Running {
                     child: None,
                 });
             }
-            Contender::Haproxy => haproxy(
-                &["option splice-auto"],
-                threads,
-                address,
-                backends,
-                &directory,
-            )?,
-            Contender::HaproxySplice => haproxy(
-                &["option splice-request", "option splice-response"],
-                threads,
-                address,
-                backends,
-                &directory,
-            )?,
+            Contender::Haproxy | Contender::HaproxyTuned => {
+                haproxy(contender, &[], threads, address, backends, &directory)?
+            }
             Contender::Nginx => nginx(
                 ["", "", "tcp_nodelay on;"],
                 threads,
@@ -272,6 +261,7 @@ impl Running {
         let command = if contender == Contender::Haproxy {
             let limit = format!("default-server maxconn {places}");
             haproxy(
+                contender,
                 &["timeout queue 5s", &limit],
                 threads,
                 address,
@@ -450,12 +440,21 @@ fn free_address() -> Result<SocketAddr> {
 
 /// `defaults` are further lines of that section.
 fn haproxy(
+    contender: Contender,
     defaults: &[&str],
     threads: usize,
     address: SocketAddr,
     backends: &[SocketAddr],
     directory: &Path,
 ) -> Result<Command> {
+    let (pipes, splice) = if contender == Contender::HaproxyTuned {
+        (
+            "    maxpipes 64\n    tune.pipesize 1048576\n",
+            "    option splice-auto\n",
+        )
+    } else {
+        ("", "")
+    };
     let defaults = lines(defaults.iter().map(|line| format!("    {line}")));
     let servers = lines(
         backends
@@ -464,8 +463,8 @@ fn haproxy(
             .map(|(i, backend)| format!("    server web{i} {backend}")),
     );
     let text = format!(
-        "global\n    nbthread {threads}\n    maxconn 9800\n    maxpipes 64\n\
-         defaults\n    mode tcp\n    timeout connect 5s\n    timeout client 5m\n    timeout server 5m\n{defaults}\
+        "global\n    nbthread {threads}\n    maxconn 9800\n{pipes}\
+         defaults\n    mode tcp\n    timeout connect 5s\n    timeout client 5m\n    timeout server 5m\n{splice}{defaults}\
          listen web\n    bind {address}\n    balance roundrobin\n{servers}"
     );
     let file = directory.join("haproxy.cfg");

@@ -1,4 +1,4 @@
-//! A chart of the ratios to haproxy.
+//! A chart of the ratios to the tuned haproxy.
 
 use std::fmt::Write as _;
 
@@ -62,8 +62,8 @@ const GROUPS: [Group; 9] = [
 ];
 
 const CONTENDERS: [(Contender, &str); 5] = [
-    (Contender::Haproxy, "#9aa5b1"),
-    (Contender::HaproxySplice, "#c3cad2"),
+    (Contender::HaproxyTuned, "#9aa5b1"),
+    (Contender::Haproxy, "#c3cad2"),
     (Contender::Nginx, "#6b8e6b"),
     (Contender::Tokio, "#b08968"),
     (Contender::Chinthe, "#b3261e"),
@@ -73,7 +73,9 @@ const CONTENDERS: [(Contender, &str); 5] = [
 pub(crate) fn draw(report: &Report) -> String {
     let has = |placement| {
         report
-            .ratio(placement, "requests-64", Contender::Haproxy, |s| s.rate)
+            .ratio(placement, "requests-64", Contender::HaproxyTuned, |s| {
+                s.rate
+            })
             .is_some()
     };
     let placement = if has(Placement::Pinned) {

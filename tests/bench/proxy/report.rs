@@ -190,7 +190,7 @@ impl Report {
         )
     }
 
-    /// The median over all rounds of the ratio to haproxy, or with UDP to nginx.
+    /// The median over all rounds of the ratio to the tuned haproxy, or with UDP to nginx.
     pub(crate) fn ratio(
         &self,
         placement: Placement,
@@ -205,7 +205,7 @@ impl Report {
         };
         let own = row(contender)?;
         let base = row(match own.mode.transport {
-            Transport::Tcp => Contender::Haproxy,
+            Transport::Tcp => Contender::HaproxyTuned,
             Transport::Udp => Contender::Nginx,
         })?;
         let ratios = own.samples.iter().filter_map(|(round, sample)| {
@@ -224,7 +224,7 @@ impl Report {
                 last = Some(row.placement);
                 let _ = writeln!(
                     out,
-                    "\n{}; × is the median of same-round ratios to haproxy, with UDP to nginx\n",
+                    "\n{}; × is the median of same-round ratios to haproxy-tuned, with UDP to nginx\n",
                     row.placement.name()
                 );
                 out.push_str(

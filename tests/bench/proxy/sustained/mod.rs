@@ -53,10 +53,11 @@ const fn beside(name: &'static str, download: Client, count: u32) -> Mode {
     }
 }
 
-const MODES: [Mode; 7] = [
+const MODES: [Mode; 8] = [
     mode("client-closes", Client::ClosesFirst),
     mode("backend-closes", Client::ClosesLast),
     beside("fast-downloads", Client::FastDownload, 4),
+    beside("gigabit-downloads", Client::GigabitDownload, 4),
     beside("slow-downloads", Client::SlowDownload, 200),
     Mode {
         is_distant: true,
@@ -93,7 +94,7 @@ const BALANCERS: [Balancer; 7] = [
     balancer("haproxy", Contender::Haproxy),
     Balancer {
         has_tw_reuse: true,
-        ..balancer("haproxy-reuse", Contender::Haproxy)
+        ..balancer("haproxy-tuned", Contender::HaproxyTuned)
     },
     balancer("nginx", Contender::Nginx),
     Balancer {
@@ -122,13 +123,16 @@ const FIREWALL: &str = "table inet firewall {
 }";
 
 impl Balancer {
+    fn is_plain(self) -> bool {
+        self.option.is_empty() && !self.has_tw_reuse
+    }
+
     fn is_for(self, mode: Mode) -> bool {
-        let is_plain = self.option.is_empty() && !self.has_tw_reuse;
         match mode.requests.0 {
             _ if mode.is_endurance => self.name == "chinthe",
-            Client::Datagram => is_plain && self.program != Contender::Haproxy,
+            Client::Datagram => self.is_plain() && self.program != Contender::Haproxy,
             Client::ClosesFirst | Client::ClosesLast => true,
-            _ => is_plain,
+            _ => self.is_plain() || self.program == Contender::HaproxyTuned,
         }
     }
 }
@@ -168,9 +172,10 @@ fn plan(options: &Options) -> Vec<(Mode, Balancer)> {
             continue;
         }
         for balancer in BALANCERS {
-            // A smoke run has each mode and each program once.
-            let is_repetition = balancer.name != "chinthe"
-                && (mode.name != MODES[0].name || balancer.name != balancer.program.name());
+            // A smoke run has each program once, and each mode whose code no other mode covers.
+            let is_repetition = mode.downloads.0 == Client::GigabitDownload
+                || (balancer.name != "chinthe"
+                    && (mode.name != MODES[0].name || !balancer.is_plain()));
             if balancer.is_for(mode)
                 && chosen(&options.contenders, balancer.name)
                 && !(options.smoke && is_repetition)
@@ -198,7 +203,7 @@ fn measure_all(sandbox: Sandbox, runs: &[(Mode, Balancer)], options: &Options) -
     let server = lab.machine("web1")?;
     server.namespace().within(|| traffic::serve(BACKEND_PORT))?;
     println!(
-        "{:16} {:14} {:>6} {:>9} {:>7} {:>6} {:>7} {:>8} {:>7} {:>9}",
+        "{:17} {:14} {:>6} {:>9} {:>7} {:>6} {:>7} {:>8} {:>7} {:>9}",
         "mode",
         "contender",
         "second",
@@ -407,7 +412,7 @@ impl Run<'_> {
             ),
         };
         println!(
-            "{:16} {:14} {:6.1} {:10.0} {failures:7} {:6.2} {each:>7} {:8.2} {transfer:>7} {memory:>9} {}",
+            "{:17} {:14} {:6.1} {:10.0} {failures:7} {:6.2} {each:>7} {:8.2} {transfer:>7} {memory:>9} {}",
             self.mode.name,
             self.balancer.name,
             at.as_secs_f64(),

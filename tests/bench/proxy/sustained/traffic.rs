@@ -23,6 +23,8 @@ const REPLY: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ndone";
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// A slow download reads this many bytes ten times per second.
 const SLOW_PIECE: usize = 10_000;
+/// A download at 1 Gbit/s reads this many bytes in each millisecond.
+const GIGABIT_PIECE: usize = 125_000;
 /// The backend's threads. Each one serves one connection at a time.
 const SERVERS: usize = 300;
 
@@ -38,6 +40,8 @@ pub(super) enum Client {
     /// A datagram from a new port, and its reply.
     Datagram,
     FastDownload,
+    /// A download at 1 Gbit/s. Four of them fill neither the proxy's core nor that of the load.
+    GigabitDownload,
     /// A download at 100 kB/s.
     SlowDownload,
 }
@@ -156,6 +160,9 @@ impl Client {
                 socket.recv(&mut [0; 100]).map(drop)
             }
             Self::FastDownload => download(target, 1 << 20, Duration::ZERO, shared),
+            Self::GigabitDownload => {
+                download(target, GIGABIT_PIECE, Duration::from_millis(1), shared)
+            }
             Self::SlowDownload => download(target, SLOW_PIECE, Duration::from_millis(100), shared),
         }
     }
@@ -180,16 +187,20 @@ fn ask(mut stream: &TcpStream, request: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
+/// Reads `piece` bytes per `wait` on average.
 fn download(target: SocketAddr, piece: usize, wait: Duration, shared: &Shared) -> io::Result<()> {
     let mut stream = connect(target)?;
     stream.write_all(DOWNLOAD)?;
     let mut buffer = vec![0_u8; piece];
+    let mut due = Instant::now();
     while !shared.is_stopping.load(Relaxed) {
-        match rustix::net::recv(&stream, &mut buffer[..], RecvFlags::TRUNC)? {
-            (_, 0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            (_, count) => shared.tally().seen.bytes += count as u64,
+        let (_, count) = rustix::net::recv(&stream, &mut buffer[..], RecvFlags::TRUNC)?;
+        if count == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        pause(wait);
+        shared.tally().seen.bytes += count as u64;
+        due += wait.mul_f64(count as f64 / piece as f64);
+        pause(due.saturating_duration_since(Instant::now()));
     }
     Ok(())
 }
