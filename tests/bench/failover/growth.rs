@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use chinthe_lab::{ClientPlan, ConfigSource, Lab, Sandbox, TARGET, enter, holds_within};
 use serde::{Deserialize, Serialize};
 
@@ -89,12 +89,19 @@ pub(crate) fn main(chart: Option<&str>) -> Result<()> {
     })
 }
 
-/// Measures one contender with one size, and prints the [`Sample`] as JSON.
+/// Measures one contender with one size, and prints the [`Sample`] as JSON. The contender
+/// `keepalived-1s` has keepalived's default advertisement interval.
 pub(crate) fn one(contender: &str, vips: &str, backends: &str) -> Result<ExitCode> {
+    let advert_int = match contender {
+        "chinthe" => None,
+        "keepalived" => Some("0.1"),
+        "keepalived-1s" => Some("1"),
+        _ => bail!("there is no contender `{contender}`\nhint: chinthe, keepalived, keepalived-1s"),
+    };
     let vips = vips.parse()?;
     let backends = backends.parse()?;
     Ok(enter(|sandbox| {
-        let sample = measure(sandbox, contender == "chinthe", vips, backends);
+        let sample = measure(sandbox, advert_int, vips, backends);
         let line = sample.and_then(|sample| Ok(serde_json::to_string(&sample)?));
         u8::from(
             line.map(|line| println!("{line}"))
@@ -104,7 +111,13 @@ pub(crate) fn one(contender: &str, vips: &str, backends: &str) -> Result<ExitCod
     })?)
 }
 
-fn measure(sandbox: Sandbox, is_ours: bool, vips: usize, backends: usize) -> Result<Sample> {
+/// Measures keepalived + haproxy with this `advert_int` in seconds, or chinthe without one.
+fn measure(
+    sandbox: Sandbox,
+    advert_int: Option<&str>,
+    vips: usize,
+    backends: usize,
+) -> Result<Sample> {
     // The client uses the last VIP, and the first service.
     let mut addresses: Vec<String> = (1..vips)
         .map(|host| format!("192.168.57.{host}/23"))
@@ -125,16 +138,17 @@ fn measure(sandbox: Sandbox, is_ours: bool, vips: usize, backends: usize) -> Res
     let started_at = Instant::now();
     let mut rivals = Vec::new();
     for node in lab.nodes() {
-        if is_ours {
-            node.start()?;
-        } else {
+        if let Some(advert_int) = advert_int {
             let files = rival(
                 node.name() == HOLDER,
+                advert_int,
                 &addresses,
                 &ports,
                 backends / services,
             )?;
             rivals.push(Rival::start_on(node.machine(), files)?);
+        } else {
+            node.start()?;
         }
     }
     let client = lab.client(ClientPlan::of(TARGET))?;
@@ -165,7 +179,7 @@ fn measure(sandbox: Sandbox, is_ours: bool, vips: usize, backends: usize) -> Res
         / began.elapsed().as_nanos() as f64
         * 100.0;
     sample.megabytes = after.pss_kib as f64 / 1024.0;
-    if is_ours {
+    if advert_int.is_none() {
         let began = Instant::now();
         let output = holder.command().arg("status").output()?;
         ensure!(
@@ -222,7 +236,13 @@ fn chinthe(addresses: &[String], ports: &[u16], backends: usize) -> Result<Strin
     Ok(text)
 }
 
-fn rival(is_holder: bool, addresses: &[String], ports: &[u16], backends: usize) -> Result<Files> {
+fn rival(
+    is_holder: bool,
+    advert_int: &str,
+    addresses: &[String],
+    ports: &[u16],
+    backends: usize,
+) -> Result<Files> {
     let mut keepalived = "global_defs {\n vrrp_version 3\n}\n".to_owned();
     let priority = if is_holder { 110 } else { 100 };
     for (number, address) in (1..).zip(addresses) {
@@ -232,7 +252,7 @@ fn rival(is_holder: bool, addresses: &[String], ports: &[u16], backends: usize) 
         )?;
         writeln!(
             keepalived,
-            " priority {priority}\n advert_int 0.1\n virtual_ipaddress {{\n  {address}\n }}\n}}"
+            " priority {priority}\n advert_int {advert_int}\n virtual_ipaddress {{\n  {address}\n }}\n}}"
         )?;
     }
     let mut haproxy =

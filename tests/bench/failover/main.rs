@@ -64,7 +64,7 @@ fn main() -> ExitCode {
         ] => {
             return sweep::one([fault, contender, number, longest, before, after]);
         }
-        [growth::ARGUMENT, contender, vips, backends] => {
+        [growth::ARGUMENT, contender, vips, backends, ..] => {
             return exit(growth::one(contender, vips, backends));
         }
         [largest::ARGUMENT, vips, backends] => return exit(largest::one(vips, backends)),

@@ -55,6 +55,7 @@ Usage: cargo bench --bench failover -- [OPTIONS]
   --picture FILE    write a chart of the medians as SVG
   --scale-picture FILE  write a chart of the fault `scale` as SVG
   --growth [FILE]   instead: the cost with many VIPs and backends, with a chart as SVG
+  --growth-of CONTENDER VIPS BACKENDS  instead: one such run of chinthe, keepalived or keepalived-1s
   --limits          instead: everyday changes with 10,000 backends, and with 500 VIPs
   --compare         five power-offs beside keepalived; fails if chinthe's median is longer
   --list            list faults and contenders
