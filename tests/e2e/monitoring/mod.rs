@@ -3,6 +3,7 @@
 mod control_loop;
 mod dashboards;
 mod firewalls;
+mod first_page;
 mod healthy_traffic;
 mod incidents;
 mod large_page;
@@ -25,6 +26,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     prometheus::TESTS,
     dashboards::TESTS,
     incidents::TESTS,
+    first_page::TESTS,
     page::TESTS,
     large_page::TESTS,
     tiles::TESTS,

@@ -5,7 +5,6 @@ use std::error::Error;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::time::Duration;
 
 use chinthe_lab::{Lab, Sandbox};
 use serde_json::{Value, json};
@@ -28,10 +27,10 @@ const MAX_DELAY: u64 = 1000;
 const TOKEN: &str = "0123456789abcdef-of-the-page";
 
 /// The page of ha2.
-const PAGE: &str = "http://192.168.56.22:7781/";
+pub(super) const PAGE: &str = "http://192.168.56.22:7781/";
 
 /// The environment variable with the directory for screenshots. Without it there are none.
-const PICTURES: &str = "CHINTHE_PICTURES";
+pub(super) const PICTURES: &str = "CHINTHE_PICTURES";
 
 /// The holder of the VIP on the page, in JavaScript.
 const HOLDER: &str = "document.querySelector('.vip .holder strong').textContent";
@@ -136,7 +135,6 @@ fn a_failover_shows_within_a_second(sandbox: Sandbox) -> Outcome {
         "document.title.startsWith('! vi_1 on ha2')",
     )?;
     assert_nothing_is_cut_off(&browser)?;
-    take_pictures(&browser)?;
     assert_no_errors(&browser)
 }
 
@@ -321,33 +319,4 @@ fn take_operator_pictures(browser: &Browser, button: &str) -> Outcome {
     browser.click(button)?;
     browser.screenshot(&Path::new(&directory).join("page-move.png"))?;
     browser.click("#confirm-no")
-}
-
-/// Takes the screenshots of the guide.
-fn take_pictures(browser: &Browser) -> Outcome {
-    let Ok(directory) = env::var(PICTURES) else {
-        return Ok(());
-    };
-    let directory = Path::new(&directory);
-    // The plots need some data.
-    browser.wait(Duration::from_secs(30))?;
-    let take = |scheme: &str, width: u32, height: u32, mobile: bool| -> Outcome {
-        let features = json!([{ "name": "prefers-color-scheme", "value": scheme }]);
-        browser.devtools(
-            "Emulation.setEmulatedMedia",
-            &json!({ "features": features }),
-        )?;
-        let metrics =
-            json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": mobile });
-        browser.devtools("Emulation.setDeviceMetricsOverride", &metrics)?;
-        let device = if mobile { "phone" } else { "desk" };
-        browser.screenshot(&directory.join(format!("page-{scheme}-{device}.png")))
-    };
-    take("light", 1180, 780, false)?;
-    take("dark", 1180, 780, false)?;
-    take("light", 390, 844, true)?;
-    take("dark", 390, 844, true)?;
-    browser
-        .devtools("Emulation.clearDeviceMetricsOverride", &json!({}))
-        .map(drop)
 }
