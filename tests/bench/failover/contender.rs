@@ -54,6 +54,8 @@ pub(crate) struct Contender {
     pub(crate) nodes: usize,
     /// The advertisement interval.
     pub(crate) interval: Duration,
+    /// keepalived's `down_timer_adverts`: for how many intervals a backup waits. RFC 9568 demands 3.
+    pub(crate) down_timer_adverts: u8,
     /// chinthe's `cluster.hang_timeout`.
     pub(crate) hang_timeout: Duration,
     /// Whether the VIP is an IPv6 address.
@@ -61,12 +63,16 @@ pub(crate) struct Contender {
 }
 
 /// All contenders, in the order of the table.
-pub(crate) const CONTENDERS: [Contender; 31] = [
+pub(crate) const CONTENDERS: [Contender; 33] = [
     Contender {
         interval: Duration::from_secs(2),
         ..contender("tutorial", Kind::Tutorial, 2)
     },
     contender("expert", Kind::Expert, 2),
+    Contender {
+        down_timer_adverts: 2,
+        ..contender("expert-down2", Kind::Expert, 2)
+    },
     contender("none-2", Kind::FENCED, 2),
     contender("none-3", Kind::FENCED, 3),
     contender("majority-3", Kind::MAJORITY, 3),
@@ -117,6 +123,11 @@ pub(crate) const CONTENDERS: [Contender; 31] = [
     },
     Contender {
         interval: FAST,
+        down_timer_adverts: 2,
+        ..contender("expert-10ms-down2", Kind::Expert, 2)
+    },
+    Contender {
+        interval: FAST,
         ..contender("none-2-10ms", Kind::FENCED, 2)
     },
     Contender {
@@ -143,6 +154,7 @@ const fn contender(name: &'static str, kind: Kind, nodes: usize) -> Contender {
         kind,
         nodes,
         interval: USUAL,
+        down_timer_adverts: 3,
         hang_timeout: HANG_TIMEOUT,
         ipv6: false,
     }
@@ -247,6 +259,8 @@ impl Contender {
         let unfenced = self.is_ours() && !self.fenced();
         if self.nodes > SMALL {
             fault == Fault::Scale
+        } else if self.down_timer_adverts < 3 {
+            fault == Fault::PowerOff
         } else if self.kind == Kind::Expert && self.nodes == 3 {
             fault.is_overload()
         } else if self.hang_timeout == SHORT_HANG_TIMEOUT {

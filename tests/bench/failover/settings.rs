@@ -1,7 +1,5 @@
 //! The configurations of the contenders.
 
-use std::time::Duration;
-
 use crate::contender::{Contender, HANG_TIMEOUT, Kind, Quorum};
 use crate::fault::Fault;
 
@@ -42,7 +40,7 @@ pub(crate) fn files(contender: &Contender, fault: Fault, node: usize) -> Option<
             })
         }
         Kind::Expert => {
-            let mut keepalived = expert(node, contender.interval);
+            let mut keepalived = expert(node, contender);
             let mut haproxy = EXPERT_HAPROXY.to_owned();
             if has_usual_checks(fault) {
                 haproxy = haproxy.replace(" 50ms", " 5s").replace(
@@ -65,11 +63,12 @@ pub(crate) fn files(contender: &Contender, fault: Fault, node: usize) -> Option<
 
 /// A tuned keepalived: VRRP 3, real-time priority, no swapping, and an immediate reaction to a dead
 /// haproxy.
-fn expert(node: usize, interval: Duration) -> String {
+fn expert(node: usize, contender: &Contender) -> String {
     let state = if node == 0 { "MASTER" } else { "BACKUP" };
     let name = node + 1;
     let priority = 254 - node;
-    let seconds = interval.as_secs_f64();
+    let seconds = contender.interval.as_secs_f64();
+    let down_timer_adverts = contender.down_timer_adverts;
     format!(
         "global_defs {{
     router_id ha{name}
@@ -96,6 +95,7 @@ vrrp_instance vi_1 {{
     state {state}
     priority {priority}
     advert_int {seconds}
+    down_timer_adverts {down_timer_adverts}
     virtual_router_id 101
     virtual_ipaddress {{
         192.168.56.69/24
