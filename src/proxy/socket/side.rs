@@ -149,6 +149,14 @@ impl Side {
         Bytes { received, sent }
     }
 
+    /// How often in a row the kernel has sent the same data again without an acknowledgement
+    /// (`tcpi_retransmits`). Probes of a closed receive window don't count.
+    pub(crate) fn retransmissions(&self) -> u8 {
+        let [first, ..] = tcp_info(&self.socket);
+        let [_, _, retransmissions, ..] = first.to_ne_bytes();
+        retransmissions
+    }
+
     /// The shortest round trip to the peer that the kernel has measured (`tcpi_min_rtt`).
     pub(crate) fn shortest_round_trip(&self) -> Duration {
         let [.., last] = tcp_info(&self.socket);

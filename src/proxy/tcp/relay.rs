@@ -17,6 +17,11 @@ use chinthe_core::{EndpointId, Time};
 /// The shortest time between two checks whether a client has acknowledged its last bytes. epoll has
 /// no event for that.
 const DELIVERY_POLL: Duration = Duration::from_millis(5);
+/// The time between two checks whether the backend of a half-closed connection still acknowledges.
+const HALF_CLOSED_POLL: Duration = Duration::from_secs(5);
+/// After this many retransmissions in a row, a half-closed connection ends. They take 6 s at least,
+/// because the kernel waits 200 ms for the first one, and then doubles that time (RFC 6298, 5.5).
+const MOST_RETRANSMISSIONS: u8 = 5;
 
 /// The backend's side of a connection, and the data in both directions.
 #[derive(Debug)]
@@ -169,6 +174,12 @@ impl Relay {
         (client, reads(&self.download) || self.upload.is_blocked())
     }
 
+    /// Whether the client's end of stream has been passed on, and the proxy only waits for the
+    /// backend's data.
+    fn is_half_closed_by_client(&self) -> bool {
+        self.upload.is_done() && self.has_backend() && self.awaits() == (false, true)
+    }
+
     /// Applies the timeouts that have expired, if any.
     pub(crate) fn check_timeouts(
         &mut self,
@@ -183,6 +194,12 @@ impl Relay {
             } else {
                 Outcome::Close(CloseReason::Closed)
             };
+        }
+        if self.is_half_closed_by_client() && self.backend.retransmissions() >= MOST_RETRANSMISSIONS
+        {
+            // The client has probably given up. The connection would keep its place in the backend's
+            // limit for up to two minutes after the network is back, until the next retransmission.
+            return Outcome::Close(CloseReason::ServerTimeout);
         }
         let (awaits_client, awaits_backend) = self.awaits();
         if idle >= timeouts.server && (awaits_backend || !awaits_client) {
@@ -215,7 +232,12 @@ impl Relay {
             (true, false) => timeouts.client,
             (false, true | false) => timeouts.server,
         };
-        self.last_activity + timeout
+        let deadline = self.last_activity + timeout;
+        if self.is_half_closed_by_client() {
+            deadline.min(now + HALF_CLOSED_POLL)
+        } else {
+            deadline
+        }
     }
 
     /// Why the connection ends, if the worker was told `end`.
