@@ -21,7 +21,7 @@
 //! The promise: while messages take less than 120 ms, the nodes that receive each other have no
 //! more connections than the limit. The exception are connections from the last 200 ms before a VIP
 //! moves, which the new holder may not have learned of. `tests/sim/limits` checks that. A node that
-//! has lost a backend doesn't count for it.
+//! is cut off from a backend doesn't count for it.
 
 mod account;
 mod daemons;
@@ -320,7 +320,7 @@ impl ConnectionLimits {
                 }));
                 let mut report = account.update_share(me, nodes.role, &peers, now);
                 let backend = node.services.backend(endpoint.backend);
-                if backend.is_some_and(|(_, backend)| backend.is_down_here_but_up_on_peer()) {
+                if backend.is_some_and(|(_, backend)| is_cut_off_from(backend, nodes.role)) {
                     // The connections can't even be closed, and would keep their places from the
                     // nodes that reach the backend until `timeout.server`.
                     account.give_up_share();
@@ -433,6 +433,19 @@ impl ServiceNodes {
             TrafficRole::Alone
         };
         Self { role, members }
+    }
+}
+
+/// Whether this node can't reach a backend, so that its connections there don't count for the
+/// backend's limit.
+fn is_cut_off_from(backend: &Backend, role: TrafficRole) -> bool {
+    if role == TrafficRole::Standby {
+        // The VIP leaves a holder without backends within seconds. The next holder needs the room
+        // at once.
+        backend.fails_last_check_and_client_connects()
+    } else {
+        // A busy backend fails some checks of the serving nodes, and then needs its limit most.
+        backend.is_down_here_but_up_on_peer()
     }
 }
 

@@ -15,6 +15,7 @@ use chinthe_lab::{Machine, Node, Sandbox};
 use crate::support::active_cluster::BehindRouter;
 use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 use crate::support::echo::{listen_on, serve_echo};
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
@@ -23,7 +24,9 @@ use crate::support::servers::{as_postgres, postgres_programs, run};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_new_holder_counts_the_connections_of_the_former_one_and_of_its_old_daemon),
-    test_fn!(a_node_that_has_lost_a_backend_leaves_its_places_to_the_new_holder).long(),
+    test_fn!(a_holder_that_is_cut_off_from_a_backend_leaves_its_places_to_the_next_one)
+        .rewrites_packets()
+        .long(),
     test_fn!(postgres_refuses_no_client_of_three_nodes_through_a_drain_and_upgrades)
         .long()
         .heavy(),
@@ -116,8 +119,15 @@ fn a_new_holder_counts_the_connections_of_the_former_one_and_of_its_old_daemon(
     Ok(waiting.iter().try_for_each(await_echo)?)
 }
 
-fn a_node_that_has_lost_a_backend_leaves_its_places_to_the_new_holder(sandbox: Sandbox) -> Outcome {
-    let config = format!("{DEFAULT_CONFIG}{SERVICES}");
+fn a_holder_that_is_cut_off_from_a_backend_leaves_its_places_to_the_next_one(
+    sandbox: Sandbox,
+) -> Outcome {
+    let config = format!("{DEFAULT_CONFIG}{SERVICES}")
+        .with_options(
+            "service.2",
+            "check = { interval = '500ms', timeout = '1s' }",
+        )
+        .with_options("service.2.timeout", "client = '1h'\nserver = '1h'");
     let lab = cluster::with_file(sandbox, config)
         .without_daemons()
         .start()?;
@@ -140,7 +150,18 @@ fn a_node_that_has_lost_a_backend_leaves_its_places_to_the_new_holder(sandbox: S
         let used = backend_metric(ha2, "connections_limit_used", "limited", "a");
         used == Some(0) && cluster::has_vip(ha2.machine())
     })?;
-    Ok(fill_backend()?.iter().try_for_each(await_echo)?)
+    // The places are free long before the 15 s after which the backend counts as lost.
+    let ha1 = cluster.node("ha1")?;
+    assert_ne!(backend_metric(ha1, "lost", "limited", "a"), Some(1));
+    fill_backend()?.iter().try_for_each(await_echo)?;
+
+    // Otherwise these connections would count again after the repair, and fill the limit.
+    drop(stranded);
+    let what = "the end of the connections whose clients have left";
+    cluster.lab.wait_for(what, 3 * WAIT_TIMEOUT, || {
+        backend_metric(ha1, "connections_active", "limited", "a") == Some(0)
+    })?;
+    Ok(())
 }
 
 const CLIENTS: usize = 90;
