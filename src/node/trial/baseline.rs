@@ -158,7 +158,7 @@ impl Baseline {
             expected: roster::expected_nodes(core.roster()),
             running,
             missing_ports,
-            used_ports: history.recently_used_ports(),
+            used_ports: history.service_ports_with_recent_clients(),
             services: services.collect(),
             backends,
             drained,

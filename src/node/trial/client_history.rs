@@ -70,7 +70,7 @@ impl ClientHistory {
         times.flat_map(|times| times.keys().copied())
     }
 
-    pub(crate) fn recently_used_ports(&self) -> Ports {
+    pub(crate) fn service_ports_with_recent_clients(&self) -> Ports {
         let tcp = self.tcp.keys().map(|address| (Transport::Tcp, *address));
         let udp = self.udp.keys().map(|address| (Transport::Udp, *address));
         tcp.chain(udp).collect()
@@ -91,10 +91,10 @@ mod tests {
         history.record_port_use(Transport::Udp, address, at(100));
         history.remove_expired(at(399));
         assert_eq!(
-            history.recently_used_ports(),
+            history.service_ports_with_recent_clients(),
             [(Transport::Udp, address)].into()
         );
         history.remove_expired(at(400));
-        assert!(history.recently_used_ports().is_empty());
+        assert!(history.service_ports_with_recent_clients().is_empty());
     }
 }

@@ -83,7 +83,7 @@ impl GuardProcess {
             if self.has_ended {
                 return Ok(());
             }
-            let more = network_readable && self.read_network_packets();
+            let more = network_readable && self.handle_arp_nd_and_ping_packets();
             self.guard.handle(GuardEvent::Deadline, now());
             self.carry_out_actions().await;
             if self.interfaces.recheck_at.is_some_and(|at| now() >= at) {
@@ -336,7 +336,7 @@ impl GuardProcess {
             GuardAction::UninstallFence => firewall.uninstall_fence().await,
 
             GuardAction::Announce(vips) => self.announce(&vips),
-            GuardAction::ReadAnswers => _ = self.read_network_packets(),
+            GuardAction::ReadAnswers => _ = self.handle_arp_nd_and_ping_packets(),
             GuardAction::Ping(vip, AddressRange(range)) => {
                 network::ping(
                     &guard.vips()[vip].config.addresses[range],
@@ -423,7 +423,7 @@ impl GuardProcess {
 
     /// Reads the ARP, ND and ICMP packets of other machines, and passes them to the guard. Returns
     /// true if more may be queued.
-    fn read_network_packets(&mut self) -> bool {
+    fn handle_arp_nd_and_ping_packets(&mut self) -> bool {
         let (events, more) = network::read_arp_nd_and_ping_packets(&self.interfaces);
         for event in events {
             self.guard.handle(event, now());
