@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{
-    ClientPlan, ConfigSource, Machine, Node, Sandbox, Sessions, TARGET, TARGET_IPV6,
+    ClientPlan, ConfigSource, Machine, Node, SESSIONS_PORT, Sandbox, Sessions, TARGET, TARGET_IPV6,
 };
 
 use crate::election::client_network;
@@ -26,6 +26,9 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice).rewrites_packets(),
     test_fn!(connections_that_outlive_their_time_are_closed).rewrites_packets(),
     test_fn!(connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip)
+        .rewrites_packets()
+        .long(),
+    test_fn!(no_packet_goes_to_the_gateway_when_the_next_node_of_the_ring_changes)
         .rewrites_packets()
         .long(),
     test_fn!(connections_continue_if_the_vip_is_on_another_network_than_the_nodes)
@@ -232,6 +235,44 @@ fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
             leftovers(node.machine()).is_empty()
         })?;
     }
+    Ok(())
+}
+
+/// A gateway would send such a packet back with a lower TTL, as if it had made a full circle.
+fn no_packet_goes_to_the_gateway_when_the_next_node_of_the_ring_changes(
+    sandbox: Sandbox,
+) -> Outcome {
+    let plan = cluster::default_cluster(sandbox).nodes(3);
+    let mut cluster = Cluster::of(plan.config(ConfigSource::Proxied))?;
+    // Without new connections, only ha1 stays in the ring after it has held the VIP.
+    cluster.parts.client.finish();
+    let count = format!(
+        "table inet test {{ chain out {{ type filter hook postrouting priority 0; \
+         ip daddr {VIP} tcp dport {SESSIONS_PORT} rt ip nexthop 192.168.56.1 counter; }}; }}"
+    );
+    for node in cluster.lab.nodes() {
+        node.machine().command("nft").arg(&count).succeed()?;
+    }
+    // The rules change within milliseconds, so the packets have to be frequent.
+    let open = || Sessions::open_to(&[(VIP, SESSIONS_PORT).into()], 5, Duration::from_millis(1));
+    let sessions = [cluster.lab.machine("client")?.namespace().within(open)?];
+    await_progress(&cluster, &sessions)?;
+    move_without_client(&cluster, "ha3")?;
+    for (old, new) in [("ha3", "ha2"), ("ha2", "ha3")].repeat(2) {
+        move_without_client(&cluster, new)?;
+        let old = cluster.node(old)?.machine();
+        cluster.wait_for("the old holder to leave the ring", || {
+            !leftovers(old).contains("table ip ")
+        })?;
+        await_progress(&cluster, &sessions)?;
+    }
+    for node in cluster.lab.nodes() {
+        let mut nft = node.machine().command("nft");
+        let counter = nft.arg("list table inet test").succeed()?;
+        assert!(counter.contains("packets 0 "), "{}: {counter}", node.name());
+    }
+    let [sessions] = sessions;
+    assert_all_survive(sessions);
     Ok(())
 }
 

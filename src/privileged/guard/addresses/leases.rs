@@ -13,10 +13,11 @@ use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::{KernelError, Reporter};
 use crate::netlink::requests::await_optional_task;
 use chinthe_config::Route;
-use chinthe_core::Mac;
 use chinthe_core::guard::{
     Guard, GuardEvent, InterfaceIndex, OptionalKernelFeature, Report, VipIndex,
 };
+use chinthe_core::timing::LEASE_RENEWAL;
+use chinthe_core::{Mac, Time};
 
 /// Adds, renews and removes the VIPs' addresses in the kernel, and passes the results to the
 /// guard's state machine. Each address is a *lease*: the kernel removes it unless it is renewed.
@@ -47,6 +48,9 @@ struct AddressLease {
     /// The MAC address of the node that gets the VIP's packets if this node doesn't have their
     /// connection: the next node in the ring. A next hop is installed for it.
     next: Option<Mac>,
+    /// The nodes that were `next` before, each with the time from which its next hop may be
+    /// removed. The ring's rules use that next hop until the kernel has replaced them.
+    former_next: Vec<(Mac, Time)>,
 }
 
 impl AddressLeases {
@@ -82,6 +86,34 @@ impl AddressLeases {
         if let Some(IpAddr::V6(last)) = added.rfind(|address| address.is_ipv6()) {
             self.reporter
                 .await_with_heartbeats(interfaces.kernel.await_local_route(*last))
+                .await;
+        }
+    }
+
+    /// Installs the next hop of each VIP whose next node in the ring has changed. Waits for the
+    /// kernel only if there is such a VIP.
+    ///
+    /// Call this before the ring's rules change. Without the next hop, their IPv4 copies take the
+    /// default route. The gateway sends them back with a lower TTL, as if they had made a full
+    /// circle, and this node resets their connections.
+    pub(crate) async fn add_new_next_hops(&mut self, guard: &Guard, interfaces: &Interfaces) {
+        let mut batch = None;
+        for (at, vip) in VipIndex::enumerate(guard.vips()) {
+            let lease = &mut self.vips[at];
+            let next = vip.place_in_packet_passing_ring().next;
+            if next.is_some() && next != lease.next && !lease.addresses.is_empty() {
+                lease.update_next_hop(
+                    next,
+                    vip.config.is_routed,
+                    interfaces.interface_of_vip(at).index(),
+                    batch.get_or_insert_default(),
+                );
+            }
+        }
+        if let Some(batch) = batch {
+            // Ignore a refusal here. Each renewal adds the next hop again, and reports it.
+            self.reporter
+                .await_with_heartbeats(interfaces.kernel.apply(batch))
                 .await;
         }
     }
@@ -410,9 +442,9 @@ impl AddressLeases {
 }
 
 impl AddressLease {
-    /// Adds the changes to `batch` that install a next hop for the node `next`, and remove the next
-    /// hop of the previous one. That node gets the VIP's packets of connections that this node
-    /// doesn't have.
+    /// Adds the changes to `batch` that install a next hop for the node `next`, which gets the VIP's
+    /// packets of connections that this node doesn't have. They also remove the next hops that were
+    /// replaced at least [`LEASE_RENEWAL`] ago.
     fn update_next_hop(
         &mut self,
         next: Option<Mac>,
@@ -420,7 +452,12 @@ impl AddressLease {
         interface: u32,
         batch: &mut RtnetlinkBatch,
     ) {
-        let before = std::mem::replace(&mut self.next, next).filter(|before| Some(*before) != next);
+        if let Some(before) = std::mem::replace(&mut self.next, next) {
+            self.former_next.push((before, now() + LEASE_RENEWAL));
+        }
+        self.former_next.retain(|(mac, _)| Some(*mac) != next);
+        let unused = self.former_next.extract_if(.., |(_, at)| now() >= *at);
+        let unused: Vec<Mac> = unused.map(|(mac, _)| mac).collect();
         let versions = [IpAddr::is_ipv4, IpAddr::is_ipv6];
         for address in versions
             .into_iter()
@@ -437,10 +474,8 @@ impl AddressLease {
                     mac,
                 );
             }
-            if let Some(mac) = before
-                && !is_routed
-            {
-                batch.remove_next_hop(interface, source, synthetic_next_hop_address(address, mac));
+            for mac in unused.iter().filter(|_| !is_routed) {
+                batch.remove_next_hop(interface, source, synthetic_next_hop_address(address, *mac));
             }
         }
     }

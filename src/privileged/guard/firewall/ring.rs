@@ -123,7 +123,7 @@ const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
 /// of unknown connections to the next one. A packet with n hops left has this TTL plus n.
 const LAST_TTL: u8 = 136;
 /// The lowest and the highest TTL that mark a packet as being passed from node to node in the ring.
-/// The range begins below [`LAST_TTL`] because, while the route to the next node changes, a copy
+/// The range begins below [`LAST_TTL`] because, if the route to the next node is missing, a copy
 /// can take the default route, where routers decrement its TTL too. If it then looked like a
 /// client's packet, it would circle forever.
 pub(crate) const TTL_RANGE: ([u8; 1], [u8; 1]) =

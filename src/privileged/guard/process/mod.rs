@@ -294,6 +294,7 @@ impl GuardProcess {
                 leases.remove_from_loopback(&vips, guard, interfaces).await;
             }
             GuardAction::Renew(vips) => {
+                leases.add_new_next_hops(guard, interfaces).await;
                 firewall.renew_fence_and_ring_rules(&vips, guard.vips(), interfaces);
                 leases.start_renewal(&vips, guard, interfaces);
             }
@@ -302,7 +303,10 @@ impl GuardProcess {
                     .await_with_heartbeats(leases.await_renewal(guard))
                     .await;
             }
-            GuardAction::UpdateRingRules => firewall.update_ring_rules(guard, interfaces).await,
+            GuardAction::UpdateRingRules => {
+                leases.add_new_next_hops(guard, interfaces).await;
+                firewall.update_ring_rules(guard, interfaces).await;
+            }
             GuardAction::CountConnections(vip, reset) => {
                 self.connections.queue_count_and_reset(vip, reset);
             }
