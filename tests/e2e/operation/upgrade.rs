@@ -475,10 +475,6 @@ fn a_rolling_upgrade_from_the_previous_release_loses_nothing(sandbox: Sandbox) -
         return Ok(());
     };
     install(&previous)?;
-    let text = DEFAULT_CONFIG
-        .with_options("cluster.nodes", "ha3 = '192.168.56.23'")
-        .with("vip.0.track.0.weight", 20)
-        .with_options("service.0.backend.0", "max_connections = 12");
     let builder = cluster::default_cluster(sandbox).program(INSTALLED);
     let builder = builder.nodes(3).config(ConfigSource::Proxied);
     let lab = builder.without_daemons().start()?;
