@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::symlink;
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, Node, Sandbox};
 
@@ -30,6 +30,9 @@ const GUIDE: &str = concat!(
     include_str!("../../../config/guide/procedures.md"),
     include_str!("../../../config/guide/adding-a-node.md")
 );
+
+/// A little longer than a vote is valid with the default `hang_timeout`.
+const VOTE_VALIDITY: Duration = Duration::from_secs(3);
 
 /// The operator's directory. It also has the program under its usual name.
 const DIRECTORY: &str = "/run/operator";
@@ -160,8 +163,14 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     await_voters(lab, &all)?;
     follow(lab, "Restart all voters")?;
     follow(lab, "Remove a voter")?;
+    let removed_at = Instant::now();
     await_voters(lab, &all[..3])?;
     cluster.await_home()?;
+    // Until then the holder also needs a majority of the former lists, and so the vote of ha3 (R20
+    // of `PROTOCOL.md`). No status shows that.
+    lab.wait_for("the votes of the former lists to end", WAIT_TIMEOUT, || {
+        removed_at.elapsed() > VOTE_VALIDITY
+    })?;
     let ha1 = cluster.node("ha1")?;
     cluster.node("ha3")?.power_off()?;
     lab.wait_for("ha3 to be dead", WAIT_TIMEOUT, || {
