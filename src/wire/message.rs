@@ -549,6 +549,7 @@ mod tests {
                 },
                 ..advertisement()
             }),
+            Message::Advertisement(advertisement_of_version_0_7_0()),
         ]
     }
 
@@ -568,8 +569,8 @@ mod tests {
         assert_eq!(decode(&encode(&message)), Ok(message));
     }
 
-    #[test]
-    fn a_node_can_advertise_what_the_policy_has_learned_since_version_0_6_0() {
+    /// An advertisement with the fields that version 0.7.0 has added.
+    fn advertisement_of_version_0_7_0() -> Advertisement {
         let mut advertisement = advertisement();
         advertisement.extension.unsteady_services = vec![IndicatorId(70_000)];
         advertisement.extension.newest_generation = 3;
@@ -582,13 +583,20 @@ mod tests {
             generation: 3,
         }];
         advertisement.vips[0].fitness.has_older_file = true;
-        let message = Message::Advertisement(advertisement);
-        assert_eq!(decode(&encode(&message)), Ok(message));
+        let load = chinthe_core::LoadReport {
+            limit: 300,
+            reserved: 200,
+            is_changing: true,
+            ..Default::default()
+        };
+        advertisement.extension.backend_loads.insert(70_000, load);
+        advertisement
     }
 
     #[test]
     fn the_stored_messages_are_read_and_written() {
         assert_read_and_written(include_str!("../../tests/versions/0.6.0/messages.txt"));
+        assert_read_and_written(include_str!("../../tests/versions/0.7.0/messages.txt"));
     }
 
     /// An earlier version reads a message of this one if the new bytes only follow the old ones.

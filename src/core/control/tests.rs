@@ -601,17 +601,21 @@ fn lost_values(path: &str, old: &serde_json::Value, new: &serde_json::Value) -> 
 
 /// A field that was renamed would silently get its default. `#[serde(rename)]` keeps the old name.
 #[test]
-fn the_saved_state_of_version_0_6_0_is_read_without_loss() {
-    let json = include_str!("../../../tests/versions/0.6.0/saved.json");
-    let state: SavedState = serde_json::from_str(json).expect("a saved state");
-    let old = json.parse().expect("JSON");
-    let read = serde_json::to_value(state).expect("JSON has all types");
-    assert_eq!(lost_values("", &old, &read), [""; 0]);
-    let new = new_daemon(json, saved_settings(), Time::ZERO + Duration::from_secs(5));
-    assert_eq!(
-        (new.verdicts(), new.priority()),
-        (vec![Verdict::Up, Verdict::Down], 93)
-    );
+fn the_saved_state_of_each_version_is_read_without_loss() {
+    for json in [
+        include_str!("../../../tests/versions/0.6.0/saved.json"),
+        include_str!("../../../tests/versions/0.7.0/saved.json"),
+    ] {
+        let state: SavedState = serde_json::from_str(json).expect("a saved state");
+        let old = json.parse().expect("JSON");
+        let read = serde_json::to_value(state).expect("JSON has all types");
+        assert_eq!(lost_values("", &old, &read), [""; 0]);
+        let new = new_daemon(json, saved_settings(), Time::ZERO + Duration::from_secs(5));
+        assert_eq!(
+            (new.verdicts(), new.priority()),
+            (vec![Verdict::Up, Verdict::Down], 93)
+        );
+    }
 }
 
 #[test]
