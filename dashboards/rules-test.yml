@@ -208,17 +208,42 @@ tests:
     interval: 1m
     input_series:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
-      - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 1x15 }
-      - { series: 'chinthe_backend_connections_limit{cluster="c",node="a",service="s",backend="b"}', values: 20x15 }
-      - { series: 'chinthe_service_connections_rejected_total{cluster="c",node="a",service="s",reason="no_backend"}', values: 0+48x15 }
-      - { series: 'chinthe_service_up{cluster="c",node="a",service="t"}', values: 1x15 }
-      - { series: 'chinthe_backend_connections_limit{cluster="c",node="a",service="t",backend="b"}', values: 20x15 }
-      - { series: 'chinthe_service_connections_rejected_total{cluster="c",node="a",service="t",reason="no_backend"}', values: 0x4 16x10 }
+      - { series: 'chinthe_service_connections_rejected_total{cluster="c",node="a",service="s",reason="backend_full"}', values: 0+48x15 }
+      - { series: 'chinthe_service_connections_rejected_total{cluster="c",node="a",service="t",reason="backend_full"}', values: 0x4 16x10 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
         exp_samples:
           - { labels: '{alertname="ChintheServiceLimitNear",node="a",service="s"}', value: 1 }
+  - name: a backend is near its limit, and at another service `first` fills one as intended
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_backend_connections_limit{cluster="c",node="a",service="s",backend="b"}', values: 10x15 }
+      - { series: 'chinthe_backend_connections_limit_used{cluster="c",node="a",service="s",backend="b"}', values: 9x15 }
+      - { series: 'chinthe_service_limit_near{cluster="c",node="a",service="s"}', values: 1x15 }
+      - { series: 'chinthe_backend_connections_limit{cluster="c",node="a",service="t",backend="b"}', values: 10x15 }
+      - { series: 'chinthe_backend_connections_limit_used{cluster="c",node="a",service="t",backend="b"}', values: 9x15 }
+      - { series: 'chinthe_service_limit_near{cluster="c",node="a",service="t"}', values: 0x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheServiceLimitNear",node="a",service="s"}', value: 1 }
+  - name: full backends keep turning clients away, and at another service they have turned one away
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="connection_limit",subject="s"}', values: 1x15 }
+      - { series: 'chinthe_outage{cluster="c",node="a",service="s",cause="full"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="connection_limit",subject="t"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheConnectionLimit",node="a",service="s"}', value: 1 }
+          - { labels: '{alertname="ChintheProblem",node="a",kind="connection_limit",subject="s"}', value: 1 }
+          - { labels: '{alertname="ChintheProblem",node="a",kind="connection_limit",subject="t"}', value: 1 }
   - name: a service and a kernel are at their limits
     interval: 1m
     input_series:

@@ -178,13 +178,12 @@ groups:
           runbook_url: RUNBOOK.md#chinthe-limit-near
           dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}
       - alert: ChintheProblem
-        # The kinds that other alerts cover are left out. The last line has those of version 0.6.0.
+        # The kinds that other alerts cover are left out.
         expr: |
           max by (cluster, node, kind, subject) (chinthe_node_problems{
             kind!~"node_starting|vip_without_holder|vip_conflict|vip_used_elsewhere|service_without_backend|no_majority|no_spare",
             kind!~"peer_refused|member_lost|member_missing|one_way_traffic|path_fails|configuration_differs",
-            kind!~"connection_table_full|out_of_resources|backend_refuses|backend_down|lookup_fails",
-            kind!~"service_silent|backend_silent|backend_address_down"
+            kind!~"connection_table_full|out_of_resources|backend_refuses|backend_down|lookup_fails"
           })
         for: 2m
         labels: { severity: warning }
@@ -355,7 +354,7 @@ groups:
       - alert: ChintheConnectionLimit
         expr: |
           group by (cluster, node, service) (
-            label_replace(chinthe_node_problems{kind="port_full"}, "service", "$1", "subject", "(.+)")
+            label_replace(chinthe_node_problems{kind=~"port_full|connection_limit"}, "service", "$1", "subject", "(.+)")
               and on (cluster, service) chinthe_outage{cause="full"}
               or chinthe_node_problems{kind=~"connection_table_full|out_of_resources"}
           )
@@ -364,23 +363,24 @@ groups:
         annotations:
           summary: "A limit of connections is reached."
           description: >-
-            {{ or $labels.service "The kernel" }} on {{ $labels.node }} of {{ $labels.cluster }} has reached a limit of connections.
-            Further clients wait. `chinthe status` names the limit, and a client that has most of the connections.
+            {{ or $labels.service "The kernel" }} on {{ $labels.node }} of {{ $labels.cluster }} has reached a limit of connections, or its backends have.
+            Further clients wait or are turned away. `chinthe status` names the limit, and a client that has most of the connections.
           runbook_url: RUNBOOK.md#chinthe-connection-limit
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheServiceLimitNear
-        # A service without a limit of its own has the node's. The second part finds backends that are full
-        # again and again: each burst of clients is too short for `ChintheServiceEmpty`.
+        # A service without a limit of its own has the node's. The note leaves out the backends that
+        # `balance = "first"` is meant to fill. The third part finds backends that are full again and
+        # again: each burst of clients is too short for `ChintheConnectionLimit`.
         expr: |
           max by (cluster, node, service) (
             chinthe_service_connections_active
               / (chinthe_service_connections_limit != ignoring (service) group_left () chinthe_proxy_connections_limit)
           ) > 0.8
+            or max by (cluster, node, service) (chinthe_backend_connections_limit_used / chinthe_backend_connections_limit) > 0.8
+              and on (cluster, node, service) chinthe_service_limit_near == 1
             or group by (cluster, node, service) (
-              increase(chinthe_service_connections_rejected_total{reason="no_backend"}[2m]) > 0
-                and increase(chinthe_service_connections_rejected_total{reason="no_backend"}[2m] offset 2m) > 0
-                and on (cluster, node, service) min_over_time(chinthe_service_up[4m]) == 1
-                and on (cluster, service) chinthe_backend_connections_limit
+              increase(chinthe_service_connections_rejected_total{reason="backend_full"}[2m]) > 0
+                and increase(chinthe_service_connections_rejected_total{reason="backend_full"}[2m] offset 2m) > 0
             )
         for: 2m
         labels: { severity: warning }
@@ -400,7 +400,7 @@ groups:
             unless on (cluster, service, backend) chinthe_backend_check_up == 1
             unless on (cluster, service, backend) chinthe_backend_unavailable == 1
             or group by (cluster, service, backend) (
-              cluster_node_backend:chinthe_node_problems:max{kind=~"backend_down|backend_address_down"}
+              cluster_node_backend:chinthe_node_problems:max{kind="backend_down"}
                 and on (cluster, node, service, backend) chinthe_backend_check_up == 1
             )
         for: 2m

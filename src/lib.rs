@@ -2,8 +2,15 @@
 //!
 //! This crate has the commands. `src/README.md` has the map of all crates.
 
-mod doctor;
+#[cfg(test)]
+#[path = "../tests/unit/skip.rs"]
+mod skip;
+
+mod output;
+
+mod tools;
 
 pub mod cli;
+
 #[doc(hidden)]
 pub mod fuzzing;

@@ -81,6 +81,7 @@ ansible_sets_up_fresh_machines_behind_ufw_and_firewalld() {
         await on $name chinthe status
         on $name systemctl is-enabled chinthe
         has_file $name config/two-nodes.toml
+        [ "$(on $name stat -c '%U:%G %a' /etc/chinthe/chinthe.toml)" = 'root:chinthe 640' ]
     done
     fails grep -F "$(cat "$CLUSTER/secret")" "$WORK/ansible.log"
     await holds_vip ha1

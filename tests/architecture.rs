@@ -80,10 +80,14 @@ fn the_crate_with_privileges_depends_on_no_http_tls_or_gossip() {
 }
 
 #[test]
-fn the_core_depends_only_on_libraries_without_io() {
-    let allowed = ["serde", "strum"].map(str::to_owned).into();
-    let used = dependencies("chinthe-core", 1);
-    assert!(!used.is_empty() && used.is_subset(&allowed), "{used:?}");
+fn the_core_and_the_election_depend_only_on_libraries_without_io() {
+    let allowed = ["chinthe-election", "serde", "strum"]
+        .map(str::to_owned)
+        .into();
+    for package in ["chinthe-core", "chinthe-election"] {
+        let used = dependencies(package, 1);
+        assert!(!used.is_empty() && used.is_subset(&allowed), "{used:?}");
+    }
 }
 
 #[test]
@@ -206,7 +210,9 @@ fn wrong_imports(root_file: &Path, root: &[&str]) -> Vec<String> {
         let is_own = |module: &String| parts.first() == Some(&module.as_str());
         let rank = order.iter().position(is_own);
         // The root file, tests and the files of other crates have no place in the order.
-        let Some(rank) = rank.filter(|_| !parts.contains(&"tests")) else {
+        let mut between = file.ancestors().take_while(|above| *above != directory);
+        let is_other_crate = between.any(|above| above.join("Cargo.toml").exists());
+        let Some(rank) = rank.filter(|_| !is_other_crate && !parts.contains(&"tests")) else {
             continue;
         };
         let is_allowed = |used: &&str| order[..=rank].iter().any(|module| module == used);

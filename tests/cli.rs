@@ -10,8 +10,8 @@ use std::thread;
 
 use chinthe_report::admin::{
     Daemon, EventLog, HostNames, Listeners, OverrideEntry, OverrideList, OverrideRefused,
-    OverrideRequest, OverrideResult, ReloadResult, Reloaded, RequestCounts, Sources, bind_socket,
-    parse_backend, serve,
+    OverrideReply, OverrideRequest, OverrideResult, ReloadResult, Reloaded, RequestCounts, Sources,
+    bind_socket, parse_backend, serve,
 };
 use chinthe_report::status::{Problem, Status};
 use chinthe_report::telemetry::MetricsFormat;
@@ -143,11 +143,16 @@ impl Daemon for TestDaemon {
                 .duration
                 .map(|_| "2026-11-22T10:30:00Z".parse().expect("a valid timestamp")),
             by: "ha1".into(),
+            author: None,
+            reason: None,
         };
         answer(
             if parse_backend("myweb/web1").is_ok_and(|known| known == request.target) {
-                Ok(OverrideList {
-                    entries: request.settings.iter().cloned().map(entry).collect(),
+                Ok(OverrideReply {
+                    overrides: OverrideList {
+                        entries: request.settings.iter().cloned().map(entry).collect(),
+                    },
+                    warnings: Vec::new(),
                 })
             } else {
                 Err(OverrideRefused::UnknownTarget(

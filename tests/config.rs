@@ -1,6 +1,9 @@
 //! Validation of the configuration file: accepted values, and the message and hint for each kind of
 //! mistake.
 
+#[path = "config/hints.rs"]
+mod hints;
+
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -185,10 +188,7 @@ fn options_with_their_default_value_can_be_left_out() {
     assert!(without.len() < example().len());
     assert_eq!(valid(&without), whole);
     let inline = without
-        .replace(
-            "timeout = { connect = \"5s\", client = \"50s\", server = \"50s\", queue = \"5s\" }\n",
-            "",
-        )
+        .replace("timeout = { connect = \"5s\", queue = \"5s\" }\n", "")
         .replace(
             "check = { type = \"tcp\", interval = \"2s\", fall = 3, rise = 2 }\n",
             "",
@@ -325,7 +325,7 @@ fn options_have_the_documented_defaults() {
     let timeout = service.timeout;
     assert_eq!(
         (timeout.connect, timeout.client, timeout.server),
-        (seconds(5), seconds(50), seconds(50))
+        (seconds(5), seconds(3600), seconds(3600))
     );
     assert_eq!(
         (
@@ -669,7 +669,7 @@ fn a_syntax_error_hides_no_other_mistake_and_causes_no_wrong_one() {
     assert_eq!(
         errors(&text),
         "error: F:2:8: string values must be quoted\n\
-         hint: put it in quotes: `name = \"myweb\"`\n\
+         hint: put it in quotes: \"myweb\"\n\
          error: F:16:1: unknown key `interfaze` in `vip`\n\
          hint: did you mean `interface`?\n"
     );
@@ -680,7 +680,7 @@ fn a_too_large_file_is_refused() {
     let text = format!("{GOOD}#{}", "x".repeat(LARGEST_FILE));
     let text = errors(&text);
     assert!(
-        text.starts_with("error: F:1:1: the file has more than 1048576 bytes"),
+        text.starts_with("error: F:1:1: the file has more than 8388608 bytes"),
         "{text}"
     );
 }
@@ -697,6 +697,98 @@ fn a_large_file_with_many_mistakes_is_validated_quickly() {
     let deep = "a.".repeat(100_000) + "a = 1";
     errors(&deep);
     errors(&format!("a = {}", "[".repeat(100_000)));
+}
+
+#[test]
+fn the_idle_timeouts_depend_on_the_protocol_and_a_value_in_the_file_always_applies() {
+    let seconds = Duration::from_secs;
+    let service = |options: &str| {
+        let head = "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 's'\nlisten = ['*:80']";
+        valid(&format!("{head}\n{options}")).services.remove(0)
+    };
+    let tcp = service("timeout.server = '1h'").timeout;
+    assert_eq!(
+        (tcp.client, tcp.client_before_data),
+        (seconds(3600), Some(seconds(50)))
+    );
+    assert_eq!((tcp.server, tcp.server_before_data), (seconds(3600), None));
+    let udp = service("protocol = 'udp'").timeout;
+    assert_eq!((udp.client, udp.server), (seconds(50), seconds(50)));
+    for (options, half_closed) in [
+        ("", Some(3600)),
+        ("timeout = { client = '50s', server = '50s' }", None),
+        ("timeout = { client = '50s' }", Some(3600)),
+        ("timeout = { client = '2s', server = '9s' }", Some(9)),
+    ] {
+        assert_eq!(
+            service(options).half_closed_timeout(),
+            half_closed.map(seconds),
+            "{options}"
+        );
+    }
+}
+
+#[test]
+fn ten_thousand_backends_fit_with_the_longest_names_and_with_options() {
+    let host = ["a".repeat(62).as_str(); 4].join(".");
+    let backend = |number| {
+        format!(
+            "\n[[service.backend]]\nname = '{number:063}'\naddress = '{host}:{number}'\nweight = 100\n\
+             max_connections = 10000\nbackup = false\nfamily = 'prefer-ipv4'\nsend_proxy = 'v2'\n\
+             check = {{ port = 8008, interval = '500ms' }}\n"
+        )
+    };
+    let backends: String = (3..=config::MAX_BACKENDS).map(backend).collect();
+    let config = parse(&(GOOD.to_owned() + &backends), "F").map(|(config, _)| config);
+    let count = config.map(|config| config.services[0].backends.len());
+    assert_eq!(count, Ok(config::MAX_BACKENDS));
+}
+
+#[test]
+fn each_of_40000_mistakes_in_a_line_has_its_column() {
+    let list = format!("deny = [{}]\nlisten", "'ü',".repeat(40_000));
+    let problems = parse(&with("listen", &list), "F").expect_err("no entry is an address");
+    let columns = problems.list.iter().map(|problem| problem.column);
+    assert!(columns.eq((9..).step_by(4).take(40_000)));
+    let report = config::ErrorReport::from(problems).to_string();
+    assert_eq!(report.lines().count(), 80_000);
+}
+
+#[test]
+fn a_file_of_millions_of_signs_or_with_too_many_mistakes_is_not_read_to_its_end() {
+    assert!(
+        errors(&",".repeat(2_000_000)).starts_with("error: F:1:1: the file has more than 1500000")
+    );
+    let text = errors(&format!("cluster.seeds = [{}]", "1,".repeat(60_000)));
+    assert_eq!(text.matches("error: ").count(), 50_001);
+    assert!(text.contains("the search has stopped after 50000 mistakes"));
+}
+
+#[test]
+fn an_empty_file_is_named() {
+    assert!(errors(" \r\n").starts_with("error: F:1:1: the file is empty"));
+}
+
+#[test]
+fn a_duration_can_have_a_fraction_and_a_port_needs_no_address() {
+    let service = |lines: &str| valid(&with("listen = [\"0.0.0.0:80\"]", lines));
+    assert_eq!(
+        service("listen = ['80', '90-91']\ntimeout = { connect = '1.5s', client = '0.025h' }"),
+        service(
+            "listen = ['0.0.0.0:80', '*:90-91']\ntimeout = { connect = '1500ms', client = '90s' }"
+        ),
+    );
+}
+
+#[test]
+fn an_ipv4_client_in_the_notation_of_ipv6_is_that_ipv4_client() {
+    let lists = "allow = ['::ffff:10.0.0.0/104']\ndeny = ['::ffff:10.0.0.1']\n\
+                 accept_proxy = ['::ffff:a00:2']\nlisten";
+    let config = valid(&with("listen", lists));
+    let service = &config.services[0];
+    let admitted = [[10, 0, 0, 1], [10, 0, 0, 2], [10, 0, 0, 3], [11, 0, 0, 3]]
+        .map(|client| service.admits_directly(client.into()));
+    assert_eq!(admitted, [false, false, true, false]);
 }
 
 #[test]
@@ -801,4 +893,46 @@ fn the_hang_timeout_covers_the_longest_dead_interval_and_a_group_shares_its_long
     let expected =
         "F:4:16: `hang_timeout` is shorter than the longest `dead_interval`, which is 3s";
     assert!(error.to_string().contains(expected), "{error}");
+}
+
+#[test]
+fn a_vip_with_a_notify_command_and_its_group_wait_three_seconds_by_default() {
+    let notify = "notify_master = ['/bin/true']";
+    for (cluster, first, second, expected) in [
+        ("", "", "", (None, 2000)),
+        ("", "", notify, (Some(3000), 3000)),
+        ("hang_timeout = '5s'", notify, "", (Some(3000), 5000)),
+        ("hang_timeout = '1s'", notify, "", (Some(1000), 1000)),
+        ("hang_timeout = '100ms'", notify, "", (None, 100)),
+        ("", "dead_interval = '150ms'", notify, (Some(150), 2000)),
+    ] {
+        let text = format!(
+            "[cluster]\nname = 'c'\nseeds = []\n{cluster}\n\
+             [[vip]]\nname = 'a'\naddress = '10.0.0.1'\ninterface = 'eth0'\ngroup = 'g'\n{first}\n\
+             [[vip]]\nname = 'b'\naddress = '10.0.0.2'\ninterface = 'eth0'\ngroup = 'g'\n{second}\n\
+             [[vip]]\nname = 'c'\naddress = '10.0.0.3'\ninterface = 'eth0'"
+        );
+        let (config, _) = chinthe_config::parse(&text, "F").expect("the file is valid");
+        let waits = config
+            .vips
+            .iter()
+            .map(|vip| vip.dead_interval.map(|wait| wait.as_millis()));
+        assert_eq!(
+            waits.collect::<Vec<_>>(),
+            [expected.0, expected.0, None],
+            "{text}"
+        );
+        assert_eq!(
+            config.cluster.hang_timeout.as_millis(),
+            expected.1,
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn a_port_after_a_colon_gets_the_hint_to_listen_at_all_addresses() {
+    let text =
+        errors("[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 's'\nlisten = [':80']\n");
+    assert!(text.contains("add the address: \"0.0.0.0:80\""), "{text}");
 }

@@ -276,24 +276,68 @@ fn every_manual_page_has_examples_that_the_parser_accepts() {
     config::parse(&examples("man5/chinthe.toml.5"), "example").expect("the example is valid");
 }
 
+/// The options by which a command reaches a node. The page of commands describes them once.
+const NODE_OPTIONS: [&str; 5] = [
+    "--config",
+    "--socket",
+    "--admin",
+    "--ca-file",
+    "--token-file",
+];
+
+/// The help of a command, without the exit status, which the reference has.
+fn help(words: &[String]) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_chinthe"))
+        .args(&words[1..])
+        .arg("--help")
+        // Variables can set the width and the colours.
+        .env_clear()
+        .output()
+        .expect("the program starts");
+    assert!(output.status.success(), "{output:?}");
+    let help = String::from_utf8_lossy(&output.stdout);
+    let paragraphs = help.split("\n\n").filter_map(|paragraph| {
+        let text = paragraph.split("Exit status:").next()?.trim_end();
+        (!text.is_empty()).then_some(text)
+    });
+    paragraphs.collect::<Vec<_>>().join("\n\n") + "\n"
+}
+
+/// Splits a help into the lines that describe [`NODE_OPTIONS`], and the others.
+fn split_node_options(help: &str) -> (String, String) {
+    let reaches_node = help.contains("--admin <URL>");
+    let mut is_shared = false;
+    help.split_inclusive('\n').partition(|line| {
+        let continues_option = line.starts_with("        ");
+        if !continues_option {
+            let option = line.split_whitespace().next().unwrap_or_default();
+            is_shared = reaches_node && NODE_OPTIONS.contains(&option);
+        }
+        is_shared
+    })
+}
+
 #[test]
 fn the_page_of_commands_has_the_help_of_every_command() {
+    let (shared, _) = split_node_options(&help(&["chinthe", "reload"].map(String::from)));
+    let first = format!("\n## Options that choose the node\n\n```text\n{shared}```\n");
     let section = |(words, _): (Vec<String>, clap::Command)| {
-        let output = Command::new(env!("CARGO_BIN_EXE_chinthe"))
-            .args(&words[1..])
-            .arg("--help")
-            // Variables can set the width and the colours.
-            .env_clear()
-            .output()
-            .expect("the program starts");
-        assert!(output.status.success(), "{output:?}");
-        let help = String::from_utf8_lossy(&output.stdout);
-        format!("\n## {}\n\n```text\n{help}```\n", words.join(" "))
+        let (shared, own) = split_node_options(&help(&words));
+        let link =
+            "\nIt also has [the options that choose the node](#options-that-choose-the-node)";
+        let note = if shared.is_empty() {
+            String::new()
+        } else if shared.contains("--token-file") {
+            format!("{link}.\n")
+        } else {
+            format!("{link}, except `--token-file`.\n")
+        };
+        format!("\n## {}\n\n```text\n{own}```\n{note}", words.join(" "))
     };
     let sections: String = public_commands().into_iter().map(section).collect();
     let path = "config/guide/commands.md";
     let page = fs::read_to_string(path).expect("the page exists");
-    assert_generated(path, &page, "commands", &(sections + "\n"));
+    assert_generated(path, &page, "commands", &format!("{first}{sections}\n"));
 }
 
 #[test]
@@ -302,7 +346,9 @@ fn the_operating_guide_has_the_exit_status_of_every_command() {
         .into_iter()
         .filter(|(words, _)| words.len() == 2);
     let commands: BTreeSet<String> = commands.map(|(words, _)| words.join(" ")).collect();
-    assert_eq!(first_column(REFERENCE, "| command | exit status"), commands);
+    let rows = first_column(REFERENCE, "| command | exit status");
+    let listed = rows.iter().flat_map(|row| row.split(", "));
+    assert_eq!(listed.map(String::from).collect::<BTreeSet<_>>(), commands);
 }
 
 #[test]

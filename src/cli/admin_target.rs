@@ -2,15 +2,36 @@
 
 use std::path::{Path, PathBuf};
 
-use super::arguments::{ChangeArguments, TargetArguments};
-use chinthe_config::{self as config, Admin, Config, Failure};
-use chinthe_report::admin::{ServerAddress, read_token};
+use super::arguments::TargetArguments;
+use chinthe_config::{self as config, Failure};
+use chinthe_report::admin::{AdminServer, DEFAULT_SOCKET, ServerAddress, local_target, read_token};
 
-/// The socket of a node without a readable configuration.
-pub(super) const DEFAULT_SOCKET: &str = "/run/chinthe/admin.sock";
+/// The node, with the token in `--token-file`. Without that option, a command that only reads sends
+/// no token.
+pub(super) fn target(arguments: &TargetArguments) -> Result<AdminServer, Failure> {
+    Ok(AdminServer {
+        address: address(arguments)?,
+        token: arguments.token_file.as_deref().map(token_in).transpose()?,
+    })
+}
+
+/// The same for a command that needs an operator's rights. For TCP, the default token is that of
+/// the configuration.
+pub(super) fn target_with_token(arguments: &TargetArguments) -> Result<AdminServer, Failure> {
+    let mut target = target(arguments)?;
+    if target.token.is_none() && !matches!(target.address, ServerAddress::Socket(_)) {
+        let file = config::load_admin(&arguments.config).and_then(|admin| admin.token_file);
+        target.token = file.as_deref().map(token_in).transpose()?;
+    }
+    Ok(target)
+}
+
+fn token_in(file: &Path) -> Result<String, Failure> {
+    read_token(file, config::files::open(file))
+}
 
 /// The node of `--admin` or `--socket`, otherwise the local node.
-pub(super) fn target(arguments: &TargetArguments) -> Result<ServerAddress, Failure> {
+fn address(arguments: &TargetArguments) -> Result<ServerAddress, Failure> {
     if let Some(url) = &arguments.admin {
         let target = url.parse().map_err(|failure: Failure| Failure {
             message: format!("`--admin`: {failure}"),
@@ -31,42 +52,8 @@ pub(super) fn target(arguments: &TargetArguments) -> Result<ServerAddress, Failu
         return Ok(ServerAddress::Socket(socket.clone()));
     }
     // The daemon may run although its file is missing or invalid by now.
-    let configured = load_config(&arguments.config).and_then(|config| local_target(&config.admin));
+    let configured = config::load_admin(&arguments.config).and_then(|admin| local_target(&admin));
     Ok(configured.unwrap_or_else(|| ServerAddress::Socket(PathBuf::from(DEFAULT_SOCKET))))
-}
-
-/// The node, and the token in `--token-file`. For TCP, the default is the file that the
-/// configuration names.
-pub(super) fn target_with_token(
-    arguments: &ChangeArguments,
-) -> Result<(ServerAddress, Option<String>), Failure> {
-    let target = target(&arguments.target)?;
-    let file = arguments.token_file.clone().or_else(|| match target {
-        ServerAddress::Tcp(..) | ServerAddress::Tls(..) => {
-            load_config(&arguments.target.config)?.admin.token_file
-        }
-        ServerAddress::Socket(_) => None,
-    });
-    Ok((
-        target,
-        file.as_deref()
-            .map(|path| read_token(path, config::files::open(path)))
-            .transpose()?,
-    ))
-}
-
-fn load_config(file: &Path) -> Option<Config> {
-    config::load(file).ok().map(|(config, _)| config)
-}
-
-/// The Unix socket, otherwise the TCP address.
-pub(super) fn local_target(admin: &Admin) -> Option<ServerAddress> {
-    let socket = admin.socket.clone().map(ServerAddress::Socket);
-    socket.or_else(|| {
-        admin
-            .listen
-            .map(|address| ServerAddress::Tcp(address.ip().to_string(), address.port()))
-    })
 }
 
 #[cfg(test)]
@@ -79,13 +66,14 @@ mod tests {
             socket: None,
             admin: None,
             ca_file: None,
+            token_file: None,
         }
     }
 
     #[test]
     fn the_target_is_the_local_socket_unless_the_arguments_name_another() {
         assert_eq!(
-            target(&arguments()).ok(),
+            address(&arguments()).ok(),
             Some(ServerAddress::Socket(PathBuf::from(DEFAULT_SOCKET)))
         );
         let socket = TargetArguments {
@@ -93,7 +81,7 @@ mod tests {
             ..arguments()
         };
         assert_eq!(
-            target(&socket).ok(),
+            address(&socket).ok(),
             Some(ServerAddress::Socket(PathBuf::from("/run/a")))
         );
         let admin = TargetArguments {
@@ -101,35 +89,13 @@ mod tests {
             ..arguments()
         };
         assert_eq!(
-            target(&admin).ok(),
+            address(&admin).ok(),
             Some(ServerAddress::Tcp("ha2".to_owned(), 7781))
         );
         let wrong = TargetArguments {
             admin: Some("ftp://ha2".to_owned()),
             ..arguments()
         };
-        assert!(target(&wrong).is_err());
-    }
-
-    #[test]
-    fn a_node_without_a_socket_is_asked_over_tcp() {
-        let listen = Some("127.0.0.1:7781".parse().expect("an address"));
-        let mut admin = Admin {
-            listen,
-            socket: Some(PathBuf::from("/run/a")),
-            token_file: None,
-            node_port: None,
-        };
-        assert_eq!(
-            local_target(&admin),
-            Some(ServerAddress::Socket(PathBuf::from("/run/a")))
-        );
-        admin.socket = None;
-        assert_eq!(
-            local_target(&admin),
-            Some(ServerAddress::Tcp("127.0.0.1".to_owned(), 7781))
-        );
-        admin.listen = None;
-        assert_eq!(local_target(&admin), None);
+        assert!(address(&wrong).is_err());
     }
 }

@@ -2,16 +2,16 @@
 
 use super::admin_target;
 use super::arguments::AdoptArguments;
-use super::output::print;
+use crate::output::print;
 use chinthe_config::ErrorReport;
 use chinthe_report::admin::{self, AdoptRequest};
 
 pub(super) fn run(arguments: AdoptArguments) -> Result<(), ErrorReport> {
-    let (target, token) = admin_target::target_with_token(&arguments.node)?;
+    let target = admin_target::target_with_token(&arguments.node)?;
     let request = AdoptRequest {
         vip: arguments.vip,
         undo: arguments.undo,
     };
-    let sentence = admin::adopt(&target, token.as_deref(), &request)?;
+    let sentence = admin::adopt(&target, &request)?;
     print(&format!("{sentence}\n"))
 }

@@ -9,10 +9,10 @@ use clap::{ArgGroup, Args, Parser, Subcommand};
 use jiff::Timestamp;
 use strum::VariantNames;
 
+use crate::tools::apply::{ApplyArguments, PROTOCOL, RolloutArguments};
+use chinthe_config::CONFIG_FILE;
 use chinthe_config::{options::NEVER, parse_duration};
 use chinthe_report::telemetry::log::Format;
-
-const CONFIG_FILE: &str = "/etc/chinthe/chinthe.toml";
 
 /// A high-availability load balancer with virtual IPs, in place of keepalived and HAProxy
 #[derive(Debug, Parser)]
@@ -56,7 +56,7 @@ Examples:
 Exit status: 0 valid, 1 there are mistakes.
 
 Examples:
-  chinthe check
+  sudo chinthe check
   chinthe check ./chinthe.toml")]
     Check {
         /// Configuration file
@@ -134,7 +134,7 @@ Examples:
     #[command(after_help = "\
 A backend: open connections and health checks continue. `--wait` counts the connections of all nodes, and has no time limit.
 A node: other nodes take over its VIPs, and the command returns when they have. It prints how many connections \
-continue on the drained node: those of services and at `local_ports`, for `drain_timeout` at most. The node holds no VIP, but continues to check the backends and to vote.
+continue on the drained node: those of services and at `local_ports`, for 5 minutes or their `drain_timeout`. The node holds no VIP, but continues to check the backends and to vote.
 
 `chinthe ready` ends it.
 Exit status: 0 done, 1 refused, or a VIP has not moved; then the node stays drained.
@@ -146,7 +146,7 @@ Examples:
     Drain(DrainArguments),
     /// Like drain, and stop the health checks of the backend
     #[command(after_help = "\
-A backend: open connections continue.
+A backend: open TCP connections continue, unless the service has `when_backend_down = \"close\"`.
 A node: the same as `chinthe drain --node`.
 
 `chinthe ready` ends it.
@@ -175,7 +175,7 @@ Examples:
         after_help = "\
 The node gets the highest configured priority and wins ties, for 10 minutes unless `--for` is given. Faults and the weights in `track` still count, \
 so the command is refused if the node would not be the first in `chinthe explain`. The other VIPs of its group move with it. \
-The command returns when the VIP has moved. Open connections continue on the old holder until they end, for `drain_timeout` at most.
+The command returns when the VIP has moved. Open connections continue on the old holder until they end, or until a configured `drain_timeout`.
 
 Exit status: 0 done, 1 refused, or the VIP has not moved.
 
@@ -210,7 +210,7 @@ Examples:
     Apply(ApplyArguments),
     /// Apply the configuration file again, without closing connections
     #[command(after_help = "\
-This is for tools such as Ansible; by hand use `chinthe edit` or `chinthe apply`. It copies no file: each node reads its own. New and changed checks run once first. Nothing changes if a file has mistakes, if it removes an address or port that clients have used in the last five minutes, or if a service or a VIP would no longer be served. A dead or stopped node prevents `--cluster`, unless `--without` names it, or the new file removes it or changes its address.
+This is for tools such as Ansible; by hand use `chinthe edit` or `chinthe apply`. It copies no file: each node reads its own. New and changed checks run once first. Nothing changes if a file has mistakes, if it cuts off clients of the last five minutes, if a service or a VIP would no longer be served, if it opens a port that the firewall limits, or if it renames a backend that has an override. A dead or stopped node prevents `--cluster`, unless `--without` names it, or the new file removes it or changes its address.
 
 Examples:
   chinthe reload                # this node
@@ -223,11 +223,11 @@ Examples:
         /// Leave this node out; it needs the file and a reload of its own later
         #[arg(long, value_name = "NODE", requires = "cluster", value_delimiter = ',')]
         without: Vec<String>,
-        /// Reload even if that cuts clients off, or if a service or a VIP would no longer be served
+        /// Apply a valid file that would be refused, for example because it cuts clients off
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        node: ChangeArguments,
+        node: TargetArguments,
     },
     /// Remove a dead node that the configuration file doesn't name
     #[command(after_help = "\
@@ -238,7 +238,7 @@ Examples:
     Forget(ForgetArguments),
     /// Switch to the installed binary, without closing connections or moving VIPs
     #[command(after_help = "\
-Install the new binary in the place of the old one first. Upgrade one node after the other.
+Install the new binary in the place of the old one first. Upgrade one node after the other. If `chinthe reload` would refuse the file, the new binary starts with the running configuration.
 
 Examples:
   sudo install -m 755 chinthe /usr/local/bin/ && sudo chinthe upgrade")]
@@ -247,7 +247,7 @@ Examples:
         #[arg(long)]
         if_new: bool,
         #[command(flatten)]
-        node: ChangeArguments,
+        node: TargetArguments,
     },
     /// Print a new secret for the nodes of a cluster, or change to it
     #[command(after_help = "\
@@ -264,7 +264,7 @@ Examples:
 The nodes need `admin.node_port` in their configuration. Add the output to the configuration of Prometheus.
 
 Examples:
-  chinthe prometheus-config >> prometheus.yml")]
+  sudo chinthe prometheus-config >> prometheus.yml")]
     PrometheusConfig {
         /// Configuration file
         #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
@@ -314,39 +314,17 @@ Examples:
     /// The process for services that the kernel forwards. The launcher starts it.
     #[command(hide = true)]
     Forwarder,
+    /// The process that compares the firewall with a new configuration. The launcher starts it.
+    #[command(hide = true)]
+    FirewallTrial(RunArguments),
     /// The part of `apply` that runs on each node. `apply` starts it with `ssh` and `sudo`.
     // Other versions of `apply` call it by this name.
     #[command(name = "apply-agent", hide = true)]
     Applier {
         /// The version of the messages that `apply` sends
-        #[arg(long, value_parser = [super::apply::PROTOCOL])]
+        #[arg(long, value_parser = [PROTOCOL])]
         protocol: String,
     },
-}
-
-#[derive(Debug, Args)]
-pub(super) struct ApplyArguments {
-    /// The new configuration file
-    pub(super) file: PathBuf,
-    /// Try the file on each node, and change nothing
-    #[arg(long)]
-    pub(super) dry_run: bool,
-    #[command(flatten)]
-    pub(super) rollout: RolloutArguments,
-}
-
-/// The options that `apply` and `edit` share.
-#[derive(Debug, Args)]
-pub(super) struct RolloutArguments {
-    /// Leave this node out; a later `apply` brings it up to date
-    #[arg(long, value_name = "NODE", value_delimiter = ',')]
-    pub(super) without: Vec<String>,
-    /// Apply the file even if it cuts clients off, or if a service or a VIP would no longer be served
-    #[arg(long)]
-    pub(super) force: bool,
-    /// The configuration file that is replaced on each node
-    #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
-    pub(super) config: PathBuf,
 }
 
 #[derive(Debug, Default, Args)]
@@ -471,7 +449,7 @@ pub(super) struct ConnectionsArguments {
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
-    pub(super) target: ChangeArguments,
+    pub(super) target: TargetArguments,
 }
 
 #[derive(Debug, Args)]
@@ -516,14 +494,7 @@ pub(super) struct TargetArguments {
     /// Certificate authority for an `https` URL, instead of those of this host
     #[arg(long, value_name = "FILE", requires = "admin")]
     pub(super) ca_file: Option<PathBuf>,
-}
-
-/// The node that a command changes.
-#[derive(Debug, Args)]
-pub(super) struct ChangeArguments {
-    #[command(flatten)]
-    pub(super) target: TargetArguments,
-    /// File with the token that `--admin` needs; by default `admin.token_file` of the configuration
+    /// File with the token for `--admin`; changes use `admin.token_file` of the configuration by default
     #[arg(long, value_name = "FILE")]
     pub(super) token_file: Option<PathBuf>,
 }
@@ -531,7 +502,7 @@ pub(super) struct ChangeArguments {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("subject").required(true).args(["backend", "node"]))]
 pub(super) struct StateArguments {
-    /// One backend, or `*/BACKEND` for the backends of this name in all services
+    /// One backend, `*/BACKEND` for the backends of this name in all services, or `SERVICE/BACKEND/ADDRESS` for one address of a DNS name
     #[arg(value_name = "SERVICE/BACKEND")]
     pub(super) backend: Option<String>,
     /// A node instead of a backend
@@ -548,9 +519,6 @@ pub(super) struct DrainArguments {
     /// Return only when the open connections of the backend or the node have ended
     #[arg(long)]
     pub(super) wait: bool,
-    /// Also if a VIP would not be served without the node
-    #[arg(long, conflicts_with = "backend")]
-    pub(super) force: bool,
 }
 
 #[derive(Debug, Args)]
@@ -564,7 +532,7 @@ pub(super) struct ReadyArguments {
 
 #[derive(Debug, Args)]
 pub(super) struct WeightArguments {
-    /// One backend, or `*/BACKEND` for the backends of this name in all services
+    /// One backend, `*/BACKEND` for the backends of this name in all services, or `SERVICE/BACKEND/ADDRESS` for one address of a DNS name
     #[arg(value_name = "SERVICE/BACKEND")]
     pub(super) backend: String,
     /// 0 to 256, or `default` for the weight in the configuration
@@ -633,8 +601,18 @@ pub(super) struct OverrideArguments {
     /// and other changes stay
     #[arg(long = "for", value_name = "DURATION")]
     pub(super) duration: Option<String>,
+    /// Why you make the change; status, page and events show it
+    #[arg(long, value_name = "TEXT")]
+    pub(super) reason: Option<String>,
+    /// Also if a timed change replaces one without an end, or if a VIP would not be served without a
+    /// drained node
+    #[arg(long)]
+    pub(super) force: bool,
+    /// Print the overrides of the backend, node or VIP as JSON, and all other text to standard error
+    #[arg(long)]
+    pub(super) json: bool,
     #[command(flatten)]
-    pub(super) node: ChangeArguments,
+    pub(super) node: TargetArguments,
 }
 
 fn log_format() -> impl TypedValueParser<Value = Format> {
@@ -649,7 +627,7 @@ pub(super) struct AdoptArguments {
     #[arg(long)]
     pub(super) undo: bool,
     #[command(flatten)]
-    pub(super) node: ChangeArguments,
+    pub(super) node: TargetArguments,
 }
 
 #[derive(Debug, Args)]
@@ -658,7 +636,7 @@ pub(super) struct ForgetArguments {
     #[arg(value_name = "NODE")]
     pub(super) name: String,
     #[command(flatten)]
-    pub(super) node: ChangeArguments,
+    pub(super) node: TargetArguments,
 }
 
 /// The value of `--since`: a time in the format of the events, or a duration before now.

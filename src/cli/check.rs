@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::output::{print, print_error};
+use crate::output::{print, print_error};
 use chinthe_config::{self as config, ErrorReport};
 
 pub(super) fn run(file: &Path) -> Result<(), ErrorReport> {

@@ -2,23 +2,23 @@
 
 use super::admin_target;
 use super::arguments::ConnectionsArguments;
-use super::output::print;
-use super::terminal::Screen;
+use crate::output::Screen;
+use crate::output::print;
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_report::admin::{ClientError, fetch_connections};
 
 pub(super) fn run(arguments: &ConnectionsArguments) -> Result<(), ErrorReport> {
-    let (target, token) = admin_target::target_with_token(&arguments.target)?;
-    let (json, list) = fetch_connections(&target, token.as_deref(), arguments.service.as_deref())
-        .map_err(|error| match error {
-        ClientError::Refused { status, detail, .. } if status.as_u16() == 404 => {
-            ErrorReport::from(Failure::new(
-                detail,
-                "`chinthe status` lists the services and the node's version",
-            ))
-        }
-        other => other.into(),
-    })?;
+    let target = admin_target::target_with_token(&arguments.target)?;
+    let (json, list) =
+        fetch_connections(&target, arguments.service.as_deref()).map_err(|error| match error {
+            ClientError::Refused { status, detail, .. } if status.as_u16() == 404 => {
+                ErrorReport::from(Failure::new(
+                    detail,
+                    "`chinthe status` lists the services and the node's version",
+                ))
+            }
+            other => other.into(),
+        })?;
     print(&if arguments.json {
         json
     } else {

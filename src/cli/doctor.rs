@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use super::arguments::{DoctorArguments, HostArguments};
-use super::output::{FAILED, print_error, print_report};
-use crate::doctor::{self, Finding, Level};
+use crate::output::{FAILED, print_error, print_report};
+use crate::tools::doctor::{self, Finding, Level};
 use chinthe_config::{self as config, ErrorReport};
 
 pub(super) fn run(arguments: &DoctorArguments) -> Result<ExitCode, ErrorReport> {

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use super::admin_target;
 use super::arguments::EventsArguments;
-use super::output::{print, print_error, print_if_open};
-use super::terminal::Screen;
+use crate::output::Screen;
+use crate::output::{print_error, print_if_open, print_styled};
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_report::admin::{
-    EventList, ServerAddress, StoredEvent, VersionVector, fetch_events, follow_events,
+    AdminServer, EventList, StoredEvent, VersionVector, fetch_events, follow_events,
 };
 use chinthe_report::telemetry::{Record, timeline};
 
@@ -36,12 +36,17 @@ pub(super) fn run(arguments: &EventsArguments) -> Result<(), ErrorReport> {
         printed: VersionVector::new(),
     };
     let mut text = printer.text(stored);
+    let print = if arguments.json {
+        print_if_open
+    } else {
+        print_styled
+    };
     if !arguments.follow {
-        return print(&text);
+        return Ok(print(&text).map(drop)?);
     }
     let (sender, events) = sync_channel(QUEUE_EVENTS);
     std::thread::spawn(move || follow(&target, last_id.unwrap_or(0), &sender));
-    while print_if_open(&text)?
+    while print(&text)?
         && let Some(batch) = next_batch(&events)
     {
         text = printer.text(batch);
@@ -52,12 +57,6 @@ pub(super) fn run(arguments: &EventsArguments) -> Result<(), ErrorReport> {
 /// Fails if the node of `--node` is unknown. Prints a note about the nodes whose events are missing.
 fn check_nodes(list: &EventList, selected: Option<&str>) -> Result<(), Failure> {
     let asked = &list.node;
-    if list.nodes.is_empty() {
-        print_error(&format!(
-            "note: `{asked}` runs an older version, which has only its own events\n"
-        ));
-        return Ok(());
-    }
     if let Some(name) = selected
         && !list.nodes.iter().any(|node| node == name)
     {
@@ -75,7 +74,7 @@ fn check_nodes(list: &EventList, selected: Option<&str>) -> Result<(), Failure> 
     });
     if !missing.is_empty() {
         print_error(&format!(
-            "note: `{asked}` has no events of {}. A node sends none if it is unreachable or runs version 0.6.0\n",
+            "note: `{asked}` has no events of {}. A node sends none if it is unreachable\n",
             missing.join(", ")
         ));
     }
@@ -83,7 +82,7 @@ fn check_nodes(list: &EventList, selected: Option<&str>) -> Result<(), Failure> 
 }
 
 /// Passes on the events with an id above `last_id`, and connects again after an error.
-fn follow(target: &ServerAddress, mut last_id: u64, events: &SyncSender<StoredEvent>) {
+fn follow(target: &AdminServer, mut last_id: u64, events: &SyncSender<StoredEvent>) {
     let mut reported = false;
     while let Err(error) = follow_events(target, last_id, |event| {
         last_id = event.id;
@@ -126,10 +125,7 @@ impl Printer<'_> {
     /// The selected events in the order of time, as JSON or as sentences.
     fn text(&mut self, events: Vec<StoredEvent>) -> String {
         let mut selected = Vec::new();
-        for mut event in events {
-            // A daemon of version 0.6.0 doesn't name itself in its events.
-            let node = event.fields.entry("node");
-            node.or_insert_with(|| self.list.node.as_str().into());
+        for event in events {
             if let Some(record) = Record::read(event.fields.clone())
                 && self.is_selected(&record)
                 && self.mark_printed(&record)

@@ -2,8 +2,8 @@
 
 use super::admin_target;
 use super::arguments::ExplainArguments;
-use super::output::print_report;
-use super::terminal::Screen;
+use crate::output::Screen;
+use crate::output::print_report;
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_report::admin::fetch_status;
 use chinthe_report::status::{Status, Vip, explanation};

@@ -2,12 +2,12 @@
 
 use super::admin_target;
 use super::arguments::ForgetArguments;
-use super::output::print;
+use crate::output::print;
 use chinthe_config::ErrorReport;
 use chinthe_report::admin;
 
 pub(super) fn run(arguments: &ForgetArguments) -> Result<(), ErrorReport> {
-    let (target, token) = admin_target::target_with_token(&arguments.node)?;
-    let sentence = admin::forget(&target, token.as_deref(), &arguments.name)?;
+    let target = admin_target::target_with_token(&arguments.node)?;
+    let sentence = admin::forget(&target, &arguments.name)?;
     print(&format!("{sentence}\n"))
 }

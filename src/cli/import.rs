@@ -3,13 +3,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use super::arguments::ImportArguments;
-use super::output::{fail, print_error, print_if_open};
-use chinthe_config::Failure;
+use crate::output::{fail, print_error, print_if_open};
 use chinthe_config::identity::{Host as _, ThisHost};
+use chinthe_config::{Failure, LARGEST_FILE, Text};
 use chinthe_import::{self as import, Severity};
 
 /// The exit status if nothing was written.
@@ -113,20 +114,16 @@ fn read_all(files: &[PathBuf]) -> Result<Vec<(String, String)>, Failure> {
 
 fn read(file: &Path) -> Result<(String, String), Failure> {
     let name = file.display().to_string();
-    let bytes = fs::read(file).map_err(|error| {
-        Failure::new(
-            format!("cannot read `{name}`: {}", reason(&error)),
-            "check the path; copies of the files from another host work, too",
-        )
+    let content = File::open(file).and_then(|file| Text::read(file, LARGEST_FILE));
+    let content = content.map_err(|error| {
+        let hint = match error.kind() {
+            io::ErrorKind::FileTooLarge => "check that this is the right file",
+            io::ErrorKind::InvalidData => "save the file as UTF-8",
+            _ => "check the path; copies of the files from another host work, too",
+        };
+        Failure::new(format!("cannot read `{name}`: {}", reason(&error)), hint)
     })?;
-    // Comments in old encodings are common, and keepalived and haproxy accept them.
-    let text = String::from_utf8(bytes).unwrap_or_else(|error| {
-        print_error(&format!(
-            "warning: `{name}` is not UTF-8: invalid characters are replaced by `\u{fffd}`\n"
-        ));
-        String::from_utf8_lossy(error.as_bytes()).into_owned()
-    });
-    Ok((name, text))
+    Ok((name, content.text))
 }
 
 /// Writes a new file. Never replaces an existing one, because an operator may have changed it.
@@ -138,7 +135,12 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
             .open(path)?
             .write_all(text.as_bytes());
     }
-    let mut file = File::create_new(path)?;
+    // The passwords of health checks and of VRRP are carried over.
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
     let written = file
         .write_all(text.as_bytes())
         .and_then(|()| file.sync_all());
@@ -219,11 +221,21 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_not_utf_8_is_read_with_replacement_characters() {
+    fn only_its_owner_can_read_the_result() {
+        use std::os::unix::fs::MetadataExt;
+        let directory = Directory::new("mode");
+        let path = directory.0.join("chinthe.toml");
+        write(&path, "").expect("it can be written");
+        assert_eq!(path.metadata().expect("it exists").mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn a_byte_order_mark_is_removed_and_an_endless_file_is_refused() {
         let directory = Directory::new("encoding");
         let path = directory.0.join("keepalived.conf");
-        fs::write(&path, b"! Z\xfcrich\nvrrp_instance x {}\n").expect("it can be written");
-        let (_, text) = read(&path).expect("it can be read");
-        assert_eq!(text, "! Z\u{fffd}rich\nvrrp_instance x {}\n");
+        fs::write(&path, "\u{feff}vrrp_instance").expect("it can be written");
+        assert_eq!(read(&path).expect("it can be read").1, "vrrp_instance");
+        let error = read(Path::new("/dev/zero")).expect_err("it has no end");
+        assert!(error.message.contains("too large"), "{error}");
     }
 }

@@ -9,11 +9,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 
+use nix::unistd::Group;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::geteuid;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use super::arguments::{HostArguments, InitArguments};
-use super::output::{print_error, print_report};
+use crate::output::{print_error, print_report};
 use chinthe_config::identity::{Host as _, ThisHost};
 use chinthe_config::{self as config, Config, ErrorReport, Failure, files, interfaces};
 use chinthe_privileged::launcher::privileges::User;
@@ -76,7 +78,10 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
             secret_file.display()
         ))?;
     }
-    write_new(file, text.as_bytes(), 0o644, None)?;
+    // The file can get passwords later. The systemd unit reads it through the group.
+    let owner = configuration_owner();
+    let mode = if owner.is_some() { 0o640 } else { 0o600 };
+    write_new(file, text.as_bytes(), mode, owner)?;
     print_report(&format!(
         "wrote the configuration to `{}`\n\n",
         file.display()
@@ -96,25 +101,33 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
              It asks for the secret. This command shows it here:\n  sudo cat {secret_file}\n"
         ))?;
     }
-    print_report(&last_steps(has_error, &secret_file))
+    print_report(&last_steps(has_error, file, &secret_file))
+}
+
+/// Root and the group `chinthe`. `None` if that group is missing, or this process can't assign it.
+fn configuration_owner() -> Option<files::Owner> {
+    let group = Group::from_name("chinthe").ok()??.gid.as_raw();
+    (geteuid().is_root() && files::is_mapped(group)).then_some(files::Owner { user: 0, group })
 }
 
 /// What the operator has to do until this node runs.
-fn last_steps(has_error: bool, secret_file: &Path) -> String {
+fn last_steps(has_error: bool, file: &Path, secret_file: &Path) -> String {
     let repair = if has_error {
         "Repair the errors above; `sudo chinthe doctor` checks again."
     } else {
         "Run the firewall commands above, if there are any."
     };
-    let start = if crate::doctor::has_systemd_unit() {
+    let start = if crate::tools::doctor::has_systemd_unit() {
         "Then start this node:".into()
     } else {
         format!(
             "Then install the missing systemd unit and its user, and start this node:\n  \
              id chinthe || sudo useradd --system --user-group --shell /usr/sbin/nologin chinthe\n  \
              sudo chown chinthe: {}\n  \
+             sudo chgrp chinthe {file} && sudo chmod 640 {file}\n  \
              chinthe systemd-unit | sudo tee /etc/systemd/system/chinthe.service >/dev/null",
-            secret_file.display()
+            secret_file.display(),
+            file = file.display()
         )
     };
     format!("\n{repair}\n{start}\n  sudo systemctl enable --now chinthe\n")
@@ -339,6 +352,7 @@ fn read_secret(first_node: &str, file: &Path, is_needed: bool) -> Result<Option<
             hint,
         )
     })?;
+    secret.refuse_invisible_characters()?;
     Ok(Some(secret.as_bytes().to_vec()))
 }
 

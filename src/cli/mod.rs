@@ -3,7 +3,6 @@
 
 mod admin_target;
 mod adopt;
-mod apply;
 mod arguments;
 mod check;
 mod connections;
@@ -14,14 +13,13 @@ mod forget;
 mod help;
 mod import;
 mod init;
-mod output;
 mod overrides;
+mod pool_address;
 mod prometheus_config;
 mod reference;
 mod reload;
 mod secret;
 mod status;
-mod terminal;
 mod vip_move;
 
 use std::process::ExitCode;
@@ -31,7 +29,8 @@ use clap::{CommandFactory, FromArgMatches};
 use self::arguments::{
     Arguments, Command, HostArguments, LabArguments, RunArguments, SecretCommand,
 };
-use self::output::{FAILED, fail};
+use crate::output::{self, FAILED, fail};
+use crate::tools::apply;
 use chinthe_config::ErrorReport;
 use chinthe_core::AdminState;
 use chinthe_lab as lab;
@@ -129,6 +128,7 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Version => output::print(&definition().render_version())?,
         Command::Guard => return Ok(guard::main()),
         Command::Forwarder => return Ok(forwarding::main()),
+        Command::FirewallTrial(RunArguments { host, .. }) => reload::run_firewall_trial(&host)?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,5 +1,6 @@
 //! `chinthe drain`, `maint`, `ready`, `weight` and `move`: set operator overrides.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::admin_target;
@@ -7,47 +8,55 @@ use super::arguments::{
     DrainArguments, MoveArguments, OverrideArguments, ReadyArguments, StateArguments,
     WeightArguments,
 };
-use super::output::{print, print_error};
-use super::vip_move::{ANSWER_TIMEOUT, Goal, report_connections};
+use super::pool_address::{
+    complete_address, has_address_stayed_up, named_addresses, warn_of_addresses_out_of_service,
+};
+use super::vip_move::{ANSWER_TIMEOUT, TextOutput, await_goal, report_connections};
+use crate::output::{print, print_error, print_report, warning_text};
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::{AdminState, OverrideTarget};
 use chinthe_report::admin::{
-    self, OverrideEntry, OverrideRequest, OverrideSetting, ServerAddress, parse_backend,
-    parse_node, parse_override_duration, parse_vip, target_text,
+    self, AdminServer, OverrideEntry, OverrideRequest, OverrideSetting, parse_backend, parse_node,
+    parse_override_duration, parse_reason, parse_vip, target_text,
 };
-use chinthe_report::status::{Backend, ProblemKind, Status, Verdict};
+use chinthe_report::status::goal::Goal;
+use chinthe_report::status::{Backend, Endpoint, MemberState, ProblemKind, Status, Verdict};
 
 /// A moved VIP stays for this time by default. A forgotten move would surprise the next operator.
 const MOVE_DURATION: &str = "10m";
 /// How long `ready --wait` waits for a backend, and how often it asks.
 const RISE_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// After this time, the status counts each connection that began before a drain. The override
-/// reaches the other nodes within about a second, and their counts are about two seconds old.
+/// After this time, the status counts each connection that began before a drain. The other nodes'
+/// counts are about two seconds old, and version 0.7.0 needs another second for the override.
 const COUNT_DELAY: Duration = Duration::from_secs(4);
+/// The new daemon of an upgrade publishes the count of its inherited connections within this time.
+const UPGRADE_GAP: Duration = Duration::from_secs(3);
 
 /// Sets `drain` or `maint`. For a node, also reports the connections that remain on it.
 pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(), ErrorReport> {
-    let (target, _) = admin_target::target_with_token(&arguments.state.common.node)?;
+    let target = admin_target::target_with_token(&arguments.state.common.node)?;
     // A node's mark ends when it gets the VIP, so only the status from before the drain shows it.
     let before = match arguments.state.node {
         Some(_) => admin::fetch_status(&target).ok(),
         None => None,
     };
-    set_state(state, &arguments.state, arguments.force)?;
+    let name = complete_address(arguments.state.backend.as_deref(), &target)?;
+    let name = name.as_str();
+    set_state(state, name, &arguments.state)?;
+    let say = text_output(&arguments.state.common);
     let Some(node) = &arguments.state.node else {
         let (_, status) = admin::fetch_status(&target)?;
-        let name = arguments.state.backend.as_deref().unwrap_or_default();
         warn_of_last_backend(&status, name);
         if arguments.wait {
-            wait_until_unused(&target, name)?;
+            wait_until_unused(&target, name, say)?;
         }
         return Ok(());
     };
     if let Some((_, status)) = before {
         warn_of_marked_spares(&status, node);
     }
-    report_connections(&target, node, arguments.wait)?;
+    report_connections(&target, node, arguments.wait, say)?;
     let (_, status) = admin::fetch_status(&target)?;
     let missing = status
         .vips
@@ -91,10 +100,13 @@ fn warn_of_marked_spares(status: &Status, drained: &str) {
 }
 
 /// Returns when no node has a connection to the drained backends `SERVICE/BACKEND`.
-fn wait_until_unused(target: &ServerAddress, name: &str) -> Result<(), ErrorReport> {
+fn wait_until_unused(target: &AdminServer, name: &str, say: TextOutput) -> Result<(), ErrorReport> {
     let began = Instant::now();
     let mut answered_at = began;
     let mut has_printed = false;
+    // When another node last had a connection, and the nodes that have run during the wait.
+    let mut counted_elsewhere_at = None;
+    let mut counted_nodes = BTreeSet::new();
     loop {
         std::thread::park_timeout(POLL_INTERVAL);
         let status = match admin::fetch_status(target) {
@@ -105,22 +117,50 @@ fn wait_until_unused(target: &ServerAddress, name: &str) -> Result<(), ErrorRepo
         };
         answered_at = Instant::now();
         let is_current = began.elapsed() >= COUNT_DELAY + Duration::from_millis(status.age_ms);
-        let is_ready = |backend: &Backend| backend.admin == AdminState::Ready;
-        if is_current && named_backends(&status, name).any(is_ready) {
+        let uses = uses_of(&status, name);
+        if is_current && uses.iter().any(|(state, ..)| *state == AdminState::Ready) {
             let message = format!("`{name}` is no longer drained");
             let hint = "the time of `--for` has passed, or an operator has run `chinthe ready`";
             return Err(Failure::new(message, hint).into());
         }
-        let counts = named_backends(&status, name).map(Backend::cluster_connections);
-        let count = counts.fold(0, u64::saturating_add);
-        if is_current && count == 0 {
-            return print(&format!("open connections to {name}: 0\n"));
+        let count = uses
+            .iter()
+            .fold(0, |sum, (.., all)| all.saturating_add(sum));
+        let own = uses.iter().map(|(_, own, _)| own);
+        if count > own.sum() {
+            counted_elsewhere_at = Some(answered_at);
+        }
+        for member in &status.members {
+            if member.state != MemberState::Dead {
+                counted_nodes.insert(member.name.clone());
+            } else if counted_nodes.contains(&member.name) {
+                let message = format!(
+                    "`{}` has become unreachable, so its connections to `{name}` can't be counted",
+                    member.name
+                );
+                let hint = "the backend stays drained; if that node is dead, repeat the command";
+                return Err(Failure::new(message, hint).into());
+            }
+        }
+        let is_settled = counted_elsewhere_at.is_none_or(|at| at.elapsed() >= UPGRADE_GAP);
+        if is_current && is_settled && count == 0 {
+            return say(&format!("open connections to {name}: 0\n"));
         }
         if count > 0 && !has_printed {
-            print(&format!("open connections to {name}: {count}\n"))?;
+            say(&format!("open connections to {name}: {count}\n"))?;
             has_printed = true;
         }
     }
+}
+
+/// For each backend or address called `name`: its state, and its open connections from this node and
+/// from all nodes.
+fn uses_of(status: &Status, name: &str) -> Vec<(AdminState, u64, u64)> {
+    let backends = named_backends(status, name)
+        .map(|one| (one.admin, one.connections_active, one.cluster_connections()));
+    let addresses = named_addresses(status, name)
+        .map(|(_, one)| (one.admin, one.connections_active, one.cluster_connections()));
+    backends.chain(addresses).collect()
 }
 
 /// The backends that `SERVICE/BACKEND` or `*/BACKEND` names.
@@ -136,31 +176,59 @@ fn named_backends<'a>(status: &'a Status, name: &'a str) -> impl Iterator<Item =
 
 /// Warns of each service that has no usable backend besides the drained `SERVICE/BACKEND`.
 fn warn_of_last_backend(status: &Status, name: &str) {
-    let (service_name, backend_name) = name.split_once('/').unwrap_or_default();
+    let (service_name, target) = name.split_once('/').unwrap_or_default();
+    let (backend_name, _) = target.split_once('/').unwrap_or((target, ""));
     for service in &status.services {
         let (drained, others): (Vec<_>, Vec<_>) = service
             .backends
             .iter()
             .partition(|backend| backend.name == backend_name);
         let is_affected = [&*service.name, "*"].contains(&service_name) && !drained.is_empty();
-        if is_affected && !others.iter().any(|backend| backend.usable) {
+        let is_other_address = |endpoint: &Endpoint| {
+            endpoint.percent > 0 && !target.ends_with(&format!("/{}", endpoint.address))
+        };
+        let has_other_address = target != backend_name
+            && drained
+                .iter()
+                .flat_map(|backend| &backend.endpoints)
+                .any(is_other_address);
+        if is_affected && !has_other_address && !others.iter().any(|backend| backend.usable) {
             let service = &service.name;
             print_error(&format!(
                 "warning: `{service}` has no usable backend left, so it serves no new clients\n\
-                 hint: `chinthe ready {service}/{backend_name}` puts this one back\n"
+                 hint: `chinthe ready {service}/{target}` puts this one back\n"
             ));
         }
     }
 }
 
 pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
-    set_state(AdminState::Ready, &arguments.state, false)?;
-    let (Some(name), true) = (&arguments.state.backend, arguments.wait) else {
+    let target = admin_target::target_with_token(&arguments.state.common.node)?;
+    let name = complete_address(arguments.state.backend.as_deref(), &target)?;
+    let name = name.as_str();
+    if arguments.state.backend.is_none() {
+        return set_state(AdminState::Ready, name, &arguments.state);
+    }
+    let (_, before) = admin::fetch_status(&target)?;
+    let was_out = named_backends(&before, name).all(|backend| backend.admin != AdminState::Ready);
+    set_state(AdminState::Ready, name, &arguments.state)?;
+    named_backends(&before, name).for_each(warn_of_addresses_out_of_service);
+    if !arguments.wait {
         return Ok(());
-    };
-    let (target, _) = admin_target::target_with_token(&arguments.state.common.node)?;
+    }
     let began = Instant::now();
-    while !is_up(&admin::fetch_status(&target)?.1, name, began.elapsed()) {
+    let mut address_up_since = None;
+    loop {
+        let (_, status) = admin::fetch_status(&target)?;
+        let is_done = match parse_backend(name) {
+            Ok(OverrideTarget::Address { .. }) => {
+                has_address_stayed_up(&status, name, &mut address_up_since)
+            }
+            _ => is_up(&status, name, was_out, began.elapsed()),
+        };
+        if is_done {
+            break;
+        }
         if began.elapsed() >= RISE_TIMEOUT {
             return Err(Failure::new(
                 format!("`{name}` is ready, but not up"),
@@ -170,12 +238,15 @@ pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
         }
         std::thread::park_timeout(POLL_INTERVAL);
     }
-    print(&format!("{name} is up\n"))
+    text_output(&arguments.state.common)(&format!("{name} is up\n"))
 }
 
 /// Whether the backends `SERVICE/BACKEND` are up for all nodes that get clients. A replica counts as
 /// up when it replies with its role.
-fn is_up(status: &Status, name: &str, waited: Duration) -> bool {
+///
+/// If a backend `was_out`, each node has dropped its verdict before it confirmed the command.
+/// Otherwise the server may just have been restarted, and the verdicts may be from before that.
+fn is_up(status: &Status, name: &str, was_out: bool, waited: Duration) -> bool {
     let gets_clients = |node: &str| status.vips.iter().any(|vip| vip.share_of(node) > 0.0);
     let passes = |backend: &Backend| {
         let mut views = backend
@@ -184,29 +255,41 @@ fn is_up(status: &Status, name: &str, waited: Duration) -> bool {
             .filter(|(node, _)| gets_clients(node))
             .peekable();
         let has_result = views.peek().is_some() || backend.health == Verdict::Up;
-        // A backend that has just been restarted still has its verdict from before.
         let is_checked = waited >= Duration::from_millis(backend.check_period_ms);
-        let is_falling = backend.health == Verdict::Up && backend.last_check_failed;
+        let is_confirmed = was_out && backend.health == Verdict::Up || is_checked;
+        // A failure here may be one that the serving nodes still count towards `fall`, by default 3.
+        let may_be_counting = waited < Duration::from_millis(backend.check_period_ms) * 3;
+        let is_falling =
+            backend.last_check_failed && (backend.health == Verdict::Up || may_be_counting);
         let is_up = has_result && !is_falling && views.all(|(_, view)| *view == Verdict::Up);
-        is_checked && (is_up || backend.has_other_role)
+        is_confirmed && is_up || (was_out || is_checked) && backend.has_other_role
     };
     named_backends(status, name).all(passes)
 }
 
-fn set_state(
-    state: AdminState,
-    arguments: &StateArguments,
-    force: bool,
-) -> Result<(), ErrorReport> {
-    let target = match (&arguments.backend, &arguments.node) {
-        (_, Some(node)) => parse_node(node),
-        (Some(name), None) if parse_node(name).is_ok() => {
+/// With `--json`, standard output has only the JSON.
+fn text_output(arguments: &OverrideArguments) -> TextOutput {
+    if arguments.json {
+        |text| {
+            print_error(text);
+            Ok(())
+        }
+    } else {
+        print_report
+    }
+}
+
+/// `name` is the backend or the address, unless the arguments have a node.
+fn set_state(state: AdminState, name: &str, arguments: &StateArguments) -> Result<(), ErrorReport> {
+    let target = match &arguments.node {
+        Some(node) => parse_node(node),
+        None if parse_node(name).is_ok() => {
             let command = state.as_str();
             return Err(Failure::new(format!("`{name}` is not `SERVICE/BACKEND`"), format!(
                 "for a node use `chinthe {command} --node {name}`, for a backend `chinthe {command} SERVICE/{name}`"
             )).into());
         }
-        (backend, None) => parse_backend(backend.as_deref().unwrap_or_default()),
+        None => parse_backend(name),
     };
     let goal = arguments.node.clone().map(if state == AdminState::Ready {
         Goal::Ready
@@ -218,18 +301,17 @@ fn set_state(
         OverrideSetting::State(state),
         goal,
         &arguments.common,
-        force,
     )
 }
 
 pub(super) fn set_weight(arguments: &WeightArguments) -> Result<(), ErrorReport> {
     let setting = OverrideSetting::Weight(arguments.weight.0);
+    let target = admin_target::target_with_token(&arguments.common.node)?;
     set(
-        parse_backend(&arguments.backend),
+        parse_backend(&complete_address(Some(&arguments.backend), &target)?),
         setting,
         None,
         &arguments.common,
-        false,
     )
 }
 
@@ -247,7 +329,6 @@ pub(super) fn move_vip(arguments: &MoveArguments) -> Result<(), ErrorReport> {
         setting,
         Some(goal),
         &arguments.common,
-        false,
     )
 }
 
@@ -257,7 +338,6 @@ fn set(
     setting: OverrideSetting,
     goal: Option<Goal>,
     arguments: &OverrideArguments,
-    force: bool,
 ) -> Result<(), ErrorReport> {
     let target = target.map_err(|error| {
         Failure::new(
@@ -276,41 +356,45 @@ fn set(
                 "use a duration such as `30m` or `2h`",
             )
         })?;
+    let reason = (arguments.reason.as_deref().map(parse_reason).transpose())
+        .map_err(|error| Failure::new(format!("`--reason`: {error}"), "use one short line"))?;
     let request = OverrideRequest {
         target,
         settings: vec![setting],
         duration,
-        force,
+        force: arguments.force,
+        reason,
     };
 
-    let (node, token) = admin_target::target_with_token(&arguments.node)?;
+    let node = admin_target::target_with_token(&arguments.node)?;
     let before = goal
         .is_some()
         .then(|| admin::fetch_status(&node))
         .transpose()?;
-    let overrides = admin::set_override(&node, token.as_deref(), &request)?;
-    print(&summary(&request.target, &overrides.entries))?;
+    let reply = admin::set_override(&node, &request)?;
+    if arguments.json {
+        let json =
+            serde_json::to_string_pretty(&reply).expect("text and numbers can be written as JSON");
+        print(&format!("{json}\n"))?;
+    } else {
+        print(&summary(&request.target, &reply.overrides.entries))?;
+    }
+    for warning in &reply.warnings {
+        print_error(&warning_text(warning));
+    }
     let Some((goal, (_, before))) = goal.zip(before) else {
-        return check_delivery(&admin::fetch_status(&node)?.1);
+        return Ok(());
     };
     if let Goal::Moved { vip, node } = &goal {
         warn_of_other_file(&before, vip, node);
     }
-    goal.wait(&node, &before, force)
-}
-
-/// Fails if a running node may miss the override of a backend. It would go on sending clients to a
-/// backend that the operator is about to stop.
-fn check_delivery(status: &Status) -> Result<(), ErrorReport> {
-    let mut reports = status.reports();
-    let Some(cut) = reports.find(|problem| problem.kind == ProblemKind::OneWayTraffic) else {
-        return Ok(());
-    };
-    let message = format!(
-        "the override is set, but may not reach all nodes: {}",
-        cut.message
-    );
-    Err(Failure::new(message, &cut.hint).into())
+    await_goal(
+        &goal,
+        &node,
+        &before,
+        arguments.force,
+        text_output(arguments),
+    )
 }
 
 /// Warns if the destination of a `move` has another configuration than the VIP's holder.
@@ -354,6 +438,8 @@ mod tests {
             since: timestamp("2026-11-22T10:00:00.123Z"),
             expires,
             by: "ha1".into(),
+            author: None,
+            reason: None,
         };
         let overrides = [
             entry(

@@ -11,7 +11,7 @@ use std::io::{self, Read as _};
 use std::net::SocketAddr;
 use std::path::Path;
 
-use super::output::print;
+use crate::output::print;
 use chinthe_config::{self as config, Config, Endpoint, ErrorReport, Failure};
 
 /// Each node lists all others, so Prometheus needs only one that answers.

@@ -10,7 +10,7 @@ use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, roman};
 
 use super::arguments::Arguments;
-use super::output::print;
+use crate::output::print;
 use chinthe_config::options::{Absent, Kind, SETTINGS};
 use chinthe_config::{self as config, ErrorReport, Failure};
 

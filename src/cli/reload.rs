@@ -1,30 +1,27 @@
 //! `chinthe reload`: a node reads its configuration file again. `chinthe upgrade`: a new daemon
 //! does.
 
-use std::path::Path;
+use std::io;
+use std::os::fd::AsFd;
 
 use super::admin_target;
-use super::arguments::ChangeArguments;
-use super::output::print;
-use crate::doctor;
+use super::arguments::{HostArguments, TargetArguments};
+use crate::output::{print, warning_text};
+use crate::tools::apply::left_out_note;
+use crate::tools::doctor;
 use chinthe_config::{self as config, ErrorReport, Failure};
-use chinthe_node::trial::{ReloadForecast, Tolerance, client_cutoff_warnings, judge_forecasts};
-use chinthe_report::admin::{self, ReloadScope, Reloaded};
-use chinthe_report::status::{APPLY_COMMAND, Status};
+use chinthe_node::trial::{ReloadForecast, judge_forecasts};
+use chinthe_privileged::launcher::files::{ConfigFiles, from_memory_file};
+use chinthe_report::admin::{self, AdminServer, ReloadScope, Reloaded};
 
 pub(super) fn run(
-    node: &ChangeArguments,
+    node: &TargetArguments,
     cluster: bool,
     without: Vec<String>,
     force: bool,
 ) -> Result<(), ErrorReport> {
-    let (target, token) = admin_target::target_with_token(node)?;
-    // With `--admin`, the node may be on another host.
-    let is_local = node.target.admin.is_none();
-    let before = is_local
-        .then(|| admin::fetch_status(&target).ok())
-        .flatten();
-    let firewall = before.and_then(|(_, status)| FirewallTrial::run(&node.target.config, &status));
+    let target = admin_target::target_with_token(node)?;
+    let firewall = FirewallFindings::run(node, &target);
     if let Some(firewall) = &firewall {
         firewall.judge(force)?;
     }
@@ -37,13 +34,14 @@ pub(super) fn run(
     } else {
         ReloadScope::Node { force }
     };
-    let reloaded = admin::reload(&target, token.as_deref(), &scope)?;
+    let reloaded = admin::reload(&target, &scope)?;
     print(&summary(&reloaded))?;
     firewall.map_or(Ok(()), |firewall| firewall.report(&reloaded))
 }
 
-/// The part of a file's trial that needs root: what this host's firewall does to the additions.
-struct FirewallTrial {
+/// What this host's firewall does to the additions of a file. The daemon's own trial lacks the
+/// commands that repair it, and gets no rules if the binary has its capabilities from `setcap`.
+struct FirewallFindings {
     node: String,
     digest: String,
     /// The findings of `doctor`, as lines.
@@ -51,31 +49,36 @@ struct FirewallTrial {
     forecast: ReloadForecast,
 }
 
-impl FirewallTrial {
-    /// `None` if the file can't be used. The daemon then reports why.
-    fn run(file: &Path, before: &Status) -> Option<Self> {
+impl FirewallFindings {
+    /// `None` if the node may be on another host, or if the file can't be used. The daemon then
+    /// reports why.
+    fn run(node: &TargetArguments, target: &AdminServer) -> Option<Self> {
+        let file = node.admin.is_none().then_some(&node.config)?;
+        let (_, before) = admin::fetch_status(target).ok()?;
         let (config, _) = config::load(file).ok()?;
-        let additions = doctor::examine_additions(file, config.clone(), before).ok()?;
+        let additions = doctor::examine_additions(file, config.clone(), &before).ok()?;
         let mut forecast = ReloadForecast::default();
-        forecast.add_services_blocked_by_firewall(&config, &additions.blocked);
+        forecast.add_firewall_effects(
+            &config,
+            &admin::fetch_baseline(target).ok()?,
+            &additions.effects,
+        );
         let lines = additions
             .findings
             .iter()
             .map(|finding| format!("{finding}\n"));
         Some(Self {
-            node: before.node.clone(),
+            node: before.node,
             digest: config::hex(&config::digest(&config)),
             findings: lines.collect(),
             forecast,
         })
     }
 
-    /// Prints the findings and fails if clients that are served now would be dropped.
+    /// Prints the findings and fails if clients that are served now would be dropped, or
+    /// strangers admitted.
     fn judge(&self, force: bool) -> Result<(), ErrorReport> {
-        if let Err(refusal) = judge_forecasts(
-            &[(&self.node, &self.forecast)],
-            Tolerance::from_force_flag(force),
-        ) {
+        if let Err(refusal) = judge_forecasts(&[(&self.node, &self.forecast)], force) {
             print(&self.findings)?;
             return Err(refusal);
         }
@@ -97,38 +100,20 @@ impl FirewallTrial {
     }
 }
 
-pub(super) fn upgrade(node: &ChangeArguments, if_new: bool) -> Result<(), ErrorReport> {
-    let (target, token) = admin_target::target_with_token(node)?;
-    // The running daemon may be too old to read the file, so this command compares it.
-    let is_local = node.target.admin.is_none();
-    let removals = is_local
-        .then(|| config::load(&node.target.config).ok())
-        .flatten()
-        .and_then(|(config, _)| {
-            let warnings = client_cutoff_warnings(&config, &admin::fetch_baseline(&target).ok()?);
-            Some((config::hex(&config::digest(&config)), warnings))
-        });
-    let mut reloaded = admin::upgrade(&target, token.as_deref(), if_new)?;
-    // The daemon may have read another file. After a mere reload it has the same warning.
-    if let Some((digest, mut warnings)) = removals
-        && digest.starts_with(&reloaded.config)
-    {
-        warnings.retain(|warning| !reloaded.warnings.contains(warning));
-        reloaded.warnings.extend(warnings);
-    }
-    print(&summary(&reloaded))
+pub(super) fn upgrade(node: &TargetArguments, if_new: bool) -> Result<(), ErrorReport> {
+    let target = admin_target::target_with_token(node)?;
+    print(&summary(&admin::upgrade(&target, if_new)?))
 }
 
-pub(super) fn left_out_note(node: &str) -> String {
-    format!(
-        "note: `{node}` is left out, and keeps its old configuration; when it is back, run `{APPLY_COMMAND}` on a node that has the new file. \
-         Until then a failover can give it a VIP, which it serves with the old configuration\n"
-    )
-}
-
-pub(super) fn warning_text(warning: &Failure) -> String {
-    let hint = warning.hint.as_deref().unwrap_or_default();
-    format!("warning: {warning}\nhint: {hint}\n")
+/// Reads the running and the new files from the launcher, and prints the firewall's effects as JSON.
+pub(super) fn run_firewall_trial(host: &HostArguments) -> Result<(), ErrorReport> {
+    let input = io::stdin().as_fd().try_clone_to_owned();
+    let (running, new): (ConfigFiles, ConfigFiles) = input
+        .and_then(|input| from_memory_file(input.into()))
+        .map_err(|error| Failure::without_hint(format!("no files from the launcher: {error}")))?;
+    let (running, new) = (running.parse_config()?.0, new.parse_config()?.0);
+    let effects = doctor::find_firewall_effects(&host.config, &running, new, host.node.as_deref())?;
+    print(&serde_json::to_string(&effects).map_err(Failure::without_hint)?)
 }
 
 fn summary(

@@ -22,11 +22,11 @@ use std::time::{Duration, Instant};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::admin_target;
-use super::arguments::{ChangeArguments, RotateArguments, TargetArguments};
-use super::output::print;
+use super::arguments::{RotateArguments, TargetArguments};
+use crate::output::print;
 use chinthe_config::{self as config, ErrorReport, Failure, Secret, files, read_secret_from};
 use chinthe_core::MemberState;
-use chinthe_report::admin::{self, ServerAddress};
+use chinthe_report::admin::{self, AdminServer};
 use chinthe_report::status::{Member, Status};
 use chinthe_wire::secret_id;
 
@@ -63,6 +63,9 @@ pub(super) fn rotate(arguments: &RotateArguments) -> Result<(), ErrorReport> {
     let second = config::next_secret_path(&path);
     let current = read(&path)?;
     let new = read(&arguments.file)?;
+    if new != current {
+        new.refuse_invisible_characters()?;
+    }
     let cannot_write = |error: io::Error| {
         Failure::new(
             format!("cannot change `{}`: {error}", second.display()),
@@ -74,18 +77,10 @@ pub(super) fn rotate(arguments: &RotateArguments) -> Result<(), ErrorReport> {
         socket: None,
         admin: None,
         ca_file: None,
-    };
-    let (target, token) = admin_target::target_with_token(&ChangeArguments {
-        target: local,
         token_file: None,
-    })?;
-    let reload = || {
-        admin::reload(
-            &target,
-            token.as_deref(),
-            &admin::ReloadScope::Node { force: false },
-        )
     };
+    let target = admin_target::target_with_token(&local)?;
+    let reload = || admin::reload(&target, &admin::ReloadScope::Node { force: false });
     let id = secret_id(new.as_bytes());
 
     let (_, status) = admin::fetch_status(&target)?;
@@ -189,7 +184,7 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
 /// Waits until the ids of each node's secrets pass the test. Stopped and removed nodes don't count;
 /// dead and missing ones do.
 fn wait_for_all(
-    target: &ServerAddress,
+    target: &AdminServer,
     verb: &str,
     is_done: impl Fn(&[u32]) -> bool,
 ) -> Result<(), ErrorReport> {

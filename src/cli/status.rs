@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use super::admin_target;
 use super::arguments::StatusArguments;
-use super::output::{print, print_if_open};
-use super::terminal::Screen;
+use crate::output::Screen;
+use crate::output::{print, print_if_open, print_report, print_styled};
 use chinthe_config::ErrorReport;
-use chinthe_report::admin::{ServerAddress, fetch_status};
+use chinthe_report::admin::{AdminServer, fetch_status};
 use chinthe_report::status::{Status, text};
 
 /// The exit status if the cluster has a problem.
@@ -25,11 +25,11 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<ExitCode, ErrorReport> 
         return watch(&target, arguments.json);
     }
     let screen = Screen::of(&io::stdout());
-    print(&if arguments.json {
-        json
+    if arguments.json {
+        print(&json)?;
     } else {
-        screen.format(&text::render(&status, None, screen.width))
-    })?;
+        print_report(&text::render(&status, None, screen.width))?;
+    }
     Ok(if status.is_degraded() {
         ExitCode::from(DEGRADED)
     } else {
@@ -39,7 +39,7 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<ExitCode, ErrorReport> 
 
 /// Prints the status until the reader closes the pipe. While the node doesn't answer, the error
 /// takes the place of the status.
-fn watch(target: &ServerAddress, as_json: bool) -> Result<ExitCode, ErrorReport> {
+fn watch(target: &AdminServer, as_json: bool) -> Result<ExitCode, ErrorReport> {
     let mut earlier: Option<(Status, Instant)> = None;
     loop {
         let screen = Screen::of(&io::stdout());
@@ -55,7 +55,8 @@ fn watch(target: &ServerAddress, as_json: bool) -> Result<ExitCode, ErrorReport>
             }
             (Err(error), false) => frame(screen, &format!("error: {error}; trying again\n")),
         };
-        if !print_if_open(&format!("{shown}\n"))? {
+        let print = if as_json { print_if_open } else { print_styled };
+        if !print(&format!("{shown}\n"))? {
             return Ok(ExitCode::SUCCESS);
         }
         std::thread::park_timeout(WATCH_INTERVAL);

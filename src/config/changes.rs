@@ -22,10 +22,28 @@ const NODE_SPECIFIC: [&str; 4] = [
     key::ADMIN_SOCKET.setting.path,
 ];
 
+/// Former defaults. The digest leaves them out like the present ones, so that a file has the same
+/// digest in each version.
+const FORMER_DEFAULTS: [(&str, &str); 4] = [
+    (key::VIP_DRAIN_TIMEOUT.setting.path, "5m"),
+    (key::SERVICE_DRAIN_TIMEOUT.setting.path, "5m"),
+    (key::SERVICE_TIMEOUT_CLIENT.setting.path, "50s"),
+    (key::SERVICE_TIMEOUT_SERVER.setting.path, "50s"),
+];
+
 impl Values {
-    fn without_node_specific(&self) -> Self {
-        let mut values = self.clone();
-        values.0.retain(|key, _| !NODE_SPECIFIC.contains(&key.path));
+    fn for_digest(config: &Config) -> Self {
+        let mut values = config.values.clone();
+        values.0.retain(|key, value| {
+            !NODE_SPECIFIC.contains(&key.path)
+                && !FORMER_DEFAULTS.contains(&(key.path, value.exact.as_str()))
+        });
+        values
+    }
+
+    fn for_difference(config: &Config) -> Self {
+        let mut values = config.values.clone();
+        values.0.extend(config.effective_values.0.clone());
         values
     }
 
@@ -177,7 +195,7 @@ pub fn digest(config: &Config) -> [u8; 32] {
                 .collect(),
         );
     }
-    let mut text = config.values.without_node_specific().lines();
+    let mut text = Values::for_digest(config).lines();
     // Like an option with its default, the order by name has no line.
     for (service, names) in orders.iter().filter(|(_, names)| !names.is_sorted()) {
         writeln!(
@@ -224,8 +242,8 @@ impl Difference {
 /// Compares two configurations as the node `me` sees them. The order of tables in the file doesn't
 /// matter.
 pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference {
-    let before = &before.values;
-    let after = &after.values;
+    let before = &Values::for_difference(before);
+    let after = &Values::for_difference(after);
     let mut found = Difference::default();
     let mut in_both = BTreeMap::new();
     // Whether a named table is in both configurations. Tables that exist once always are.
@@ -347,7 +365,7 @@ listen = ["*:25"]
             ("fall = 3", "fall = 4"),
             ("ha1 = \"192.168.56.21\"", "ha1 = \"192.168.56.23\""),
             ("0.0.0.0:80", "0.0.0.0:81"),
-            ("client = \"50s\"", "client = \"51s\""),
+            ("queue = \"5s\"", "queue = \"5s\", client = \"1h\""),
             ("detail = \"full\"", "detail = \"holder\""),
             ("haproxy_compat = false", "haproxy_compat = true"),
             ("backlog = 4096", "backlog = 4095"),
@@ -387,6 +405,32 @@ listen = ["*:25"]
                 "[[service]]\nlisten = ['0.0.0.0:80']\nname = 's'\ntimeout.client = '50000ms'\n[cluster]\nseeds = []\nname = 'a'\n"
             ),
         );
+    }
+
+    #[test]
+    fn the_idle_timeouts_of_udp_change_from_its_own_defaults() {
+        let udp = |more: &str| config(&format!("{FILE}protocol = 'udp'\n{more}"));
+        let me = Identity {
+            name: "ha1".into(),
+            address: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+        };
+        let after = udp("timeout = { client = '50s', server = '1h' }");
+        assert_eq!(
+            difference(&udp(""), &after, &me).changed,
+            ["mail: timeout.server 50s -> 1h"]
+        );
+    }
+
+    #[test]
+    fn a_former_default_is_a_change_but_leaves_the_digest() {
+        for (from, changed) in [
+            ("\"*:80\"]", "web: drain_timeout none -> 5m"),
+            ("interface = \"eth1\"", "vi_2: drain_timeout none -> 5m"),
+        ] {
+            let to = format!("{from}\ndrain_timeout = '300s'");
+            assert_eq!(digest_of(&FILE.replacen(from, &to, 1)), digest_of(FILE));
+            assert_eq!(difference_after(from, &to).changed, [changed]);
+        }
     }
 
     #[test]
@@ -466,7 +510,12 @@ listen = ["*:25"]
             (
                 "*:80\"]",
                 "*:80\"]\ntimeout = { client = \"9s\" }",
-                "web: timeout.client 50s -> 9s",
+                "web: timeout.client 1h -> 9s",
+            ),
+            (
+                "*:80\"]",
+                "*:80\"]\ntimeout = { client = \"1h\", server = \"50s\" }",
+                "web: timeout.server 1h -> 50s",
             ),
             (
                 "[\"true\"]",

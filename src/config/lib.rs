@@ -15,7 +15,7 @@
 //!
 //! | module | has |
 //! |---|---|
-//! | `errors` | errors with hints, and the mistakes of a file with their positions |
+//! | `errors` | errors with hints, the mistakes of a file with their positions, and text without control characters |
 //! | `model` | the typed result: [`Config`] and its parts, and the words that options accept |
 //! | `options` | the table of options |
 //! | `file` | the reading of the text: syntax, single values, unknown and missing keys |
@@ -23,6 +23,10 @@
 //! | `changes` | the digest, and the difference between two configurations |
 //! | `documentation` | the example file, the reference and the JSON schema |
 //! | `host` | all that reads the host: files, the secret, the node's identity, interfaces |
+
+#[cfg(test)]
+#[path = "../../tests/unit/skip.rs"]
+mod skip;
 
 mod errors;
 
@@ -45,25 +49,34 @@ pub use ipnet::IpNet;
 
 pub use self::changes::{Difference, admin_listeners_digest, difference, digest, hex};
 pub use self::documentation::{example, reference, schema};
-pub use self::errors::{ErrorReport, Failure, Lint, Problem, Problems, did_you_mean, warnings};
+pub use self::errors::{
+    ErrorReport, Failure, Invisible, Lint, Problem, Problems, did_you_mean, is_control, printable,
+    printable_lines, warnings,
+};
 pub use self::file::{
     accepts, duration_text, is_interface, is_name, parse_duration, parse_endpoint, parse_listen,
 };
 pub use self::host::identity::identify;
 pub use self::host::interfaces::interface_setting;
-pub use self::host::load::{load, load_opened};
+pub use self::host::load::{load, load_admin, load_opened};
 pub use self::host::secret::{
     SECRET_FILE_VARIABLE, Secret, new_secret, next_secret_path, read_secret, read_secret_from,
     read_secrets, secret_path,
 };
+pub use self::host::text::{InvalidBytes, Text};
 pub use self::host::{files, identity, interfaces, secret};
 pub use self::model::{
-    ADDRESS_OWNER, Access, Active, Admin, AgentCheck, Announce, Backend, Check, CheckKind,
-    ClientCertificate, Cluster, Config, ConnectionLog, Detail, Endpoint, Expect, Expected,
-    Facility, Family, Forward, HealthCheck, HealthCheckKind, HttpCheck, Identity, LARGEST_FILE,
-    MAX_BACKENDS, MAX_CHECKS, MAX_NODES, MAX_RANGE_PORTS, MAX_ROUTES, MAX_SHARED_PORTS,
-    MAX_SPREAD_PORTS, MAX_VIP_ADDRESSES, MAX_VIPS, Metrics, MysqlLogin, NodePort, Notify, Pattern,
-    PerNode, Protocol, Proxy, Route, ServedPorts, Service, SharedPort, SpreadBy, Step, TUNNEL,
-    Timeouts, TlsOptions, Track, Transport, Vip, VipAddress, Vrrp, includes, is_admitted,
+    ADDRESS_OWNER, Access, Active, Admin, AgentCheck, Announce, Authorities, Backend, Check,
+    CheckKind, ClientCertificate, Cluster, Config, ConnectionLog, Detail, Endpoint, Expect,
+    Expected, Facility, Family, Forward, HELLO_TIMEOUT, HealthCheck, HealthCheckKind, HttpCheck,
+    Identity, LARGEST_FILE, LARGEST_PEM_FILE, MAX_BACKENDS, MAX_CHECKS, MAX_NODES, MAX_RANGE_PORTS,
+    MAX_ROUTES, MAX_SHARED_PORTS, MAX_SPREAD_PORTS, MAX_VIP_ADDRESSES, MAX_VIPS, Metrics,
+    MysqlLogin, NameRoutes, Node, NodePort, Notify, Pattern, PerNode, Protocol, Proxy, Route,
+    ServedPorts, Service, SharedPort, SpreadBy, Step, TUNNEL, Timeouts, TlsOptions, Track,
+    Transport, Vip, VipAddress, Vrrp, includes, is_admitted, is_name_covered, name_key,
+    name_keys_for,
 };
 pub use self::resolve::parse;
+
+/// The configuration file of a command without `--config`.
+pub const CONFIG_FILE: &str = "/etc/chinthe/chinthe.toml";

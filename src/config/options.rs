@@ -108,6 +108,8 @@ pub enum Kind {
     Name,
     /// The name of a network interface.
     Interface,
+    /// A TLS server name, which may begin with `*.`.
+    ServerName,
     /// Any text except the empty one.
     Text,
     /// The path of a file.
@@ -138,9 +140,8 @@ pub enum Kind {
     Syslog,
     /// A host and port; the port may be missing if there is a default one.
     Endpoint(Option<u16>),
-    /// One of the words in the first list. The second list has words that later versions will
-    /// accept.
-    Word(&'static [&'static str], &'static [&'static str]),
+    /// One of these words.
+    Word(&'static [&'static str]),
     /// A list of such values.
     List(&'static Kind),
     /// A list of at least one such value.
@@ -288,7 +289,7 @@ settings! {
         "Addresses or names of nodes to contact first. Default: the addresses in `[cluster.nodes]`. One reachable seed is enough; the node itself may be in the list. The default port is 7780/udp. With [], nodes find each other by multicast, and need an IPv4 address on the interface of a virtual IP to start; a node that never starts is then not reported.";
     CLUSTER_SECRET_FILE: PathBuf = "cluster.secret_file", Kind::Path, Default("\"/etc/chinthe/secret\""), Reload,
         "The file with the shared secret: at least 32 bytes, the same on every node, readable by its owner only. The environment variable CHINTHE_SECRET_FILE overrides it.";
-    CLUSTER_QUORUM: QuorumKind = "cluster.quorum", Kind::Word(QuorumKind::WORDS, &[]), Default("\"none\""), Restart,
+    CLUSTER_QUORUM: QuorumKind = "cluster.quorum", Kind::Word(QuorumKind::WORDS), Default("\"none\""), Restart,
         "When a node may hold a virtual IP. none: always; if the network splits, each side has a holder (split brain). majority: only with the votes of more than half of the nodes in `[cluster.nodes]`; the smaller side has no holder.";
     CLUSTER_EXPECTED_NODES: Option<u16> = "cluster.expected_nodes", Kind::Integer(1, MAX_NODES as i64), Commented("3"), Reload,
         "You can leave this option out. If it is set with `quorum = \"majority\"`, it has to be the number of nodes in `[cluster.nodes]`.";
@@ -302,15 +303,15 @@ settings! {
     ADMIN: Table = "admin", Kind::Table, Optional(""), Reload,
         "The HTTP server for metrics, status and commands.";
     ADMIN_LISTEN: Option<SocketAddr> = "admin.listen", Kind::ListenOrNone, Default("\"127.0.0.1:7781\""), Restart,
-        "The TCP address of the HTTP server; \"\" for none.";
+        "The TCP address of the HTTP server; \"\" for none. Other machines get only what `node_access` allows, unless they send the token.";
     ADMIN_SOCKET: Option<PathBuf> = "admin.socket", Kind::PathOrNone, Default("\"/run/chinthe/admin.sock\""), Restart,
         "The Unix socket of the HTTP server, which local commands use; \"\" for none. The directory is created.";
     ADMIN_TOKEN_FILE: Option<PathBuf> = "admin.token_file", Kind::Path, Commented("\"/etc/chinthe/token\""), Restart,
-        "The file with the token that a client has to send to make changes over TCP, such as a drain: at least 16 characters, readable by its owner only. Without a token, changes are accepted on the Unix socket only.";
+        "The file with the token that a client has to send over TCP to make changes, such as a drain, or to read what is not public, such as the output of commands: at least 16 characters, readable only by its owner and its group. Without a token, changes are accepted on the Unix socket only.";
     ADMIN_NODE_PORT: Option<u16> = "admin.node_port", Kind::Integer(1024, 65_535), Commented("7781"), Reload,
         "Also listen on this port of each node's own address, for Prometheus and other machines. Unlike 0.0.0.0 in `listen`, it doesn't open the port on the virtual IPs.";
-    ADMIN_NODE_ACCESS: Access = "admin.node_access", Kind::Word(Access::WORDS, &[]), Default("\"metrics\""), Reload,
-        "What clients of `node_port` may do. metrics: get metrics, scrape targets, /livez, /readyz and /active. read: also see page, status and events. write: also make changes, with the token.";
+    ADMIN_NODE_ACCESS: Access = "admin.node_access", Kind::Word(Access::WORDS), Default("\"metrics\""), Reload,
+        "What clients of `node_port` may do, and other machines that use `listen` without the token. metrics: get metrics, scrape targets, /livez, /readyz and /active. read: also see page, status and events. write: also make changes, with the token.";
     ADMIN_CERTIFICATE_FILE: Option<PathBuf> = "admin.certificate_file", Kind::Path, Commented("\"/etc/chinthe/certificate.pem\""), Reload,
         "Use TLS on `node_port`, with the certificate and its chain in this PEM file. Each reload reads the file again.";
     ADMIN_KEY_FILE: Option<PathBuf> = "admin.key_file", Kind::Path, Commented("\"/etc/chinthe/key.pem\""), Reload,
@@ -318,7 +319,7 @@ settings! {
 
     METRICS: Table = "metrics", Kind::Table, Optional(""), Reload,
         "What `/metrics` contains.";
-    METRICS_DETAIL: Detail = "metrics.detail", Kind::Word(Detail::WORDS, &[]), Default("\"full\""), Reload,
+    METRICS_DETAIL: Detail = "metrics.detail", Kind::Word(Detail::WORDS), Default("\"full\""), Reload,
         "Which nodes export series for each single backend. full: on every node. holder: on nodes that hold a virtual IP; other nodes only export their health checks. aggregate: on no node.";
     METRICS_HAPROXY_COMPAT: bool = "metrics.haproxy_compat", Kind::Flag, Default("false"), Reload,
         "Also export haproxy_* metrics, for dashboards and alerts made for HAProxy.";
@@ -329,7 +330,7 @@ settings! {
         "Where the connection logs of the services go.";
     LOG_SYSLOG: Option<SocketAddr> = "log.syslog", Kind::Syslog, Commented("\"udp://10.0.0.9:514\""), Restart,
         "A syslog server that gets the connection logs (RFC 5424). Default: the daemon's log.";
-    LOG_FACILITY: Facility = "log.facility", Kind::Word(Facility::WORDS, &[]), Default("\"local0\""), Restart,
+    LOG_FACILITY: Facility = "log.facility", Kind::Word(Facility::WORDS), Default("\"local0\""), Restart,
         "The facility of the messages to `syslog`.";
 
     PROXY: Table = "proxy", Kind::Table, Optional(""), Reload,
@@ -374,31 +375,31 @@ settings! {
         "Instead of `address`: several addresses that always move together.";
     VIP_INTERFACE: PerNode<String> = "vip.interface", Kind::PerNode(&Kind::Interface), Optional("\"eth1\""), Reload,
         "The network interface that gets the address: one name for all nodes, or one per node: { ha1 = \"eth1\", ha2 = \"ens3\" }. Default: the interface that has an address in the subnet of the first virtual IP address.";
-    VIP_ACTIVE: Active = "vip.active", Kind::Word(Active::WORDS, &[]), Default("\"holder\""), Reload,
+    VIP_ACTIVE: Active = "vip.active", Kind::Word(Active::WORDS), Default("\"holder\""), Reload,
         "Which nodes serve clients. holder (active/passive): the node that holds the virtual IP. all (active/active): each node that could hold it gets an equal share of the new connections to services and to `local_ports`.";
-    VIP_SPREAD_BY: SpreadBy = "vip.spread_by", Kind::Word(SpreadBy::WORDS, &[]), Default("\"connection\""), Reload,
+    VIP_SPREAD_BY: SpreadBy = "vip.spread_by", Kind::Word(SpreadBy::WORDS), Default("\"connection\""), Reload,
         "What selects the node with `active = \"all\"`. connection: the client's address and port. source: its address alone, so that one node sees all connections of a client.";
-    VIP_ANNOUNCE: Announce = "vip.announce", Kind::Word(Announce::WORDS, &[]), Default("\"arp\""), Reload,
+    VIP_ANNOUNCE: Announce = "vip.announce", Kind::Word(Announce::WORDS), Default("\"arp\""), Reload,
         "How clients find the virtual IP. arp: by ARP or neighbour discovery on `interface`. route: each node that serves the virtual IP adds it to the interface chinthe0, and BIRD or FRR announces it. The nodes may then be in different subnets, and need port 7782/udp.";
     VIP_PRIORITY: PerNode<u8> = "vip.priority", Kind::PerNode(&Kind::Integer(1, 255)), Default("100"), Reload,
         "The base priority, 1 to 254: for all nodes, or per node: { ha1 = 101 }; other nodes have 100. 255 is for the node whose own address this is (VRRP's address owner).";
     VIP_ADVERTISEMENT_INTERVAL: Duration = "vip.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_ADVERTISEMENT), Default("\"100ms\""), Reload,
         "How often each node sends its state to the others, 10ms to 40s. After 1.5 intervals of silence the others suspect that the holder has failed.";
     VIP_DEAD_INTERVAL: Option<Duration> = "vip.dead_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_HANG_TIMEOUT), Commented("\"2s\""), Reload,
-        "How long the other nodes wait for a holder whose machine is silent, up to 10s. A pause of the machine, as for a snapshot, moves nothing if it is shorter than this by `advertisement_interval` and 100ms. A failover after a power loss takes this long; stops, crashes and planned moves don't wait. The longest value in a `group` applies to the whole group. Default and minimum: 1.5 times `advertisement_interval`.";
+        "How long the other nodes wait for a holder whose machine is silent, up to 10s. A pause of the machine, as for a snapshot, moves nothing if it is shorter than this by `advertisement_interval` and 100ms. A failover after a power loss takes this long; stops, crashes and planned moves don't wait. The longest value in a `group` applies to the whole group. Minimum and default: 1.5 times `advertisement_interval`. With a notify command the default is 3s, or `cluster.hang_timeout` if the file sets a shorter one.";
     VIP_PREEMPT: PerNode<bool> = "vip.preempt", Kind::PerNode(&Kind::Flag), Default("true"), Reload,
         "Whether a node takes the virtual IP from a running holder with a lower priority: for all nodes, or per node: { ha2 = false }.";
     VIP_PREEMPT_DELAY: PerNode<Duration> = "vip.preempt_delay", Kind::PerNode(&Kind::Duration(MILLISECOND, LONGEST_INTERVAL)), Commented("\"30s\""), Reload,
         "How long a node has to be better than a working holder before it takes the virtual IP: for all nodes, or per node: { ha1 = \"30s\" }.";
     VIP_PREEMPT_DAMPING: bool = "vip.preempt_damping", Kind::Flag, Default("true"), Reload,
         "Delay repeated failbacks to the same node: the fourth one by 30 s, then twice as long each time, up to 10 minutes.";
-    VIP_PLACEMENT: Placement = "vip.placement", Kind::Word(Placement::WORDS, &[]), Default("\"address\""), Reload,
+    VIP_PLACEMENT: Placement = "vip.placement", Kind::Word(Placement::WORDS), Default("\"address\""), Reload,
         "Which node holds the virtual IP if several have the same priority. address: the one with the highest address. spread: virtual IPs are distributed evenly among these nodes.";
-    VIP_PROBE: ProbeMethod = "vip.probe", Kind::Word(ProbeMethod::WORDS, &[]), Default("\"address\""), Reload,
+    VIP_PROBE: ProbeMethod = "vip.probe", Kind::Word(ProbeMethod::WORDS), Default("\"address\""), Reload,
         "How a node makes sure that the address of a silent holder is free. address: by ARP or neighbour discovery. none: by waiting until the address's lifetime on the holder must have expired, which takes 6.55 s with the default `cluster.hang_timeout` and 4.85 s with 250ms. Use none on networks that don't answer ARP.";
     VIP_GROUP: Option<String> = "vip.group", Kind::Name, Commented("\"web\""), Reload,
         "Virtual IPs of the same group are held by the same node. An entry in the `track` of one of them applies to all. The whole group uses the `priority` and the preemption options of the virtual IP whose name sorts first. keepalived: `vrrp_sync_group`.";
-    VIP_TRACK: Tables = "vip.track", Kind::Rows, Optional("[{ service = \"myweb\", weight = 2 }, { check = \"chk_disk\", weight = -10 }]"), Reload,
+    VIP_TRACK: Tables = "vip.track", Kind::Rows, Optional("[{ service = \"myweb\", weight = 20 }, { check = \"chk_disk\", weight = -10 }]"), Reload,
         "Services and checks that change the priority.";
     VIP_TRACK_SERVICE: Option<String> = "vip.track.service", Kind::Name, Optional("\"myweb\""), Reload,
         "A `[[service]]`. It is healthy while it listens and at least one backend is up. Its weight counts by the part of its backends that the node reaches, compared with the other nodes.";
@@ -412,8 +413,8 @@ settings! {
         "TCP ports of programs on the nodes that may serve on several nodes at once, such as nginx or haproxy. Their connections continue on the old node after a planned move. Those of all other local programs get a reset. Never list a broker or a database.";
     VIP_PATH_CHECK: bool = "vip.path_check", Kind::Flag, Default("true"), Reload,
         "Other nodes connect to `local_ports` as clients do. A node that they don't reach hands the virtual IP over, or with `active = \"all\"` gets no new clients. Set it to false if a firewall admits clients but not nodes.";
-    VIP_DRAIN_TIMEOUT: Duration = "vip.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Default("\"5m\""), Reload,
-        "How long the connections at `local_ports` continue on the old node after a planned move. A service has its own `drain_timeout`.";
+    VIP_DRAIN_TIMEOUT: Option<Duration> = "vip.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Commented("\"1h\""), Reload,
+        "How long the connections at `local_ports` continue on the old node after a planned move. A service has its own `drain_timeout`, with the same default.";
     VIP_ROUTES: Tables = "vip.routes", Kind::Rows, Commented("[{ to = \"default\", via = \"192.168.56.1\" }]"), Reload,
         "Routes that a node has while it has the virtual IP. An IPv4 route has the virtual IP as its source address. keepalived: `virtual_routes`.";
     VIP_ROUTES_TO: Destination = "vip.routes.to", Kind::Destination, Required("\"default\""), Reload,
@@ -442,7 +443,7 @@ settings! {
         "The version of VRRP. IPv6 always uses 3.";
     VIP_VRRP_AUTH_PASS: Option<String> = "vip.vrrp.auth_pass", Kind::Text, Commented("\"mylittle\""), Reload,
         "Version 2: the password of `auth_type PASS`. Its first 8 bytes count.";
-    VIP_VRRP_MODE: VrrpMode = "vip.vrrp.mode", Kind::Word(VrrpMode::WORDS, &[]), Default("\"multicast\""), Reload,
+    VIP_VRRP_MODE: VrrpMode = "vip.vrrp.mode", Kind::Word(VrrpMode::WORDS), Default("\"multicast\""), Reload,
         "How advertisements are sent.";
     VIP_VRRP_PEERS: Vec<IpAddr> = "vip.vrrp.peers", Kind::NonEmpty(&Kind::Address), Commented("[\"192.168.56.21\", \"192.168.56.22\"]"), Reload,
         "With `mode = \"unicast\"`: the addresses of all keepalived nodes.";
@@ -460,7 +461,9 @@ settings! {
     SERVICE_ENABLED: bool = "service.enabled", Kind::Flag, Default("true"), Reload,
         "Whether clients are served. With false, the status shows only the name, and entries of `track` for the service have no effect.";
     SERVICE_LISTEN: Vec<Ports> = "service.listen", Kind::NonEmpty(&Kind::Listen), Required("[\"0.0.0.0:80\"]"), Reload,
-        "Addresses and ports for clients, or ranges of ports: \"0.0.0.0:8000-8099\". Every node listens on them, also while it holds no virtual IP.";
+        "Addresses and ports for clients, or ranges of ports: \"0.0.0.0:8000-8099\". A port alone, such as \"80\", stands for \"0.0.0.0:80\". Every node listens on them, also while it holds no virtual IP.";
+    SERVICE_SERVER_NAMES: Vec<String> = "service.server_names", Kind::NonEmpty(&Kind::ServerName), Commented("[\"git.example.org\", \"*.apps.example.org\"]"), Reload,
+        "The service gets only the TLS clients that ask for one of these names (SNI), and can share its `listen` addresses with other services. `*.` stands for any number of labels, and the most specific name wins. The service without this option gets all other clients of the address. Nothing is decrypted.";
     SERVICE_KEEP_PORT: bool = "service.keep_port", Kind::Flag, Default("false"), Reload,
         "Send each client to the same port of the backend that it has used in `listen`. The port in the backend's `address` is then only for health checks.";
     SERVICE_SHARE_PORT: Option<bool> = "service.share_port", Kind::Flag, Commented("true"), Reload,
@@ -468,12 +471,12 @@ settings! {
     SERVICE_PATH_CHECK: bool = "service.path_check", Kind::Flag, Default("true"), Reload,
         "Other nodes connect to the service as clients do: through each virtual IP, and at the backups' own addresses. A holder that they don't reach hands its virtual IP over. Set it to false if a firewall admits clients but not nodes.";
     SERVICE_REPLIES: bool = "service.replies", Kind::Flag, Default("true"), Reload,
-        "Whether the backends reply to their clients. The status reports a backend that has sent nothing to the last 10 clients. Set it to false for a protocol without replies, such as syslog.";
-    SERVICE_PROTOCOL: Transport = "service.protocol", Kind::Word(Transport::WORDS, &[]), Default("\"tcp\""), Reload,
+        "Whether the backends reply to their clients. The status reports a backend that has sent nothing to the last 10 clients, and that backend loses its share to those that reply. Set it to false for a protocol without replies, such as syslog.";
+    SERVICE_PROTOCOL: Transport = "service.protocol", Kind::Word(Transport::WORDS), Default("\"tcp\""), Reload,
         "What clients speak. udp: the datagrams of one client address and port are a session, which counts as a connection. It ends when no datagram has passed for `timeout.client` or `timeout.server`.";
-    SERVICE_FORWARD: Forward = "service.forward", Kind::Word(Forward::WORDS, &[]), Default("\"proxy\""), Reload,
+    SERVICE_FORWARD: Forward = "service.forward", Kind::Word(Forward::WORDS), Default("\"proxy\""), Reload,
         "Who forwards the connections. proxy: chinthe's own proxy. kernel: the kernel, only for TCP. Then connections through a virtual IP continue when a node dies, and backends see the virtual IP as their client. A change ends the service's open connections.";
-    SERVICE_BALANCE: Balance = "service.balance", Kind::Word(Balance::WORDS, &["hash"]), Default("\"roundrobin\""), Reload,
+    SERVICE_BALANCE: Balance = "service.balance", Kind::Word(Balance::WORDS), Default("\"roundrobin\""), Reload,
         "How connections are distributed. roundrobin: in turn, by weight. leastconn: to the backend with the fewest open connections for its weight, with those on nodes that get no new clients; each address of a backend's host name counts separately. source: those of one client address to the same backend, on every node. first: to the first backend in the file that is up and has not reached its `max_connections`, also if it has just refused a connection. random: to the better one of two random backends.";
     SERVICE_MAX_CONNECTIONS: Option<usize> = "service.max_connections", CONNECTIONS, Commented("10000"), Reload,
         "The number of client connections of this service that may be open on a node at the same time. Further clients wait.";
@@ -481,9 +484,9 @@ settings! {
         "The number of open connections to this service that one IPv4 address or one IPv6 /64 network may have. Further ones are reset. Default: no limit.";
     SERVICE_MAX_RATE_PER_SOURCE: Option<usize> = "service.max_rate_per_source", CONNECTIONS, Commented("50"), Reload,
         "The number of new client connections per second from one IPv4 address or one IPv6 /64 network. Further ones are refused.";
-    SERVICE_WHEN_BACKEND_DOWN: OpenConnections = "service.when_backend_down", Kind::Word(OpenConnections::WORDS, &[]), Default("\"keep\""), Reload,
+    SERVICE_WHEN_BACKEND_DOWN: OpenConnections = "service.when_backend_down", Kind::Word(OpenConnections::WORDS), Default("\"keep\""), Reload,
         "What happens to open connections when their backend goes down or into maintenance, or when a reload or a DNS lookup removes its address. keep: they continue as long as they can. close: they are closed, for databases whose primary changes.";
-    SERVICE_WHEN_BACKEND_RETURNS: OpenConnections = "service.when_backend_returns", Kind::Word(OpenConnections::WORDS, &[]), Default("\"keep\""), Reload,
+    SERVICE_WHEN_BACKEND_RETURNS: OpenConnections = "service.when_backend_returns", Kind::Word(OpenConnections::WORDS), Default("\"keep\""), Reload,
         "What happens to open connections to a `backup` server when a backend that is preferred to it is up again. keep: they continue. close: they are closed, so that a database has one writer.";
     SERVICE_ALLOW: Vec<IpNet> = "service.allow", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.0/8\", \"192.0.2.7\"]"), Reload,
         "The addresses and networks of the clients that are served. Others are refused. Default: all clients.";
@@ -491,29 +494,29 @@ settings! {
         "The addresses and networks of clients that are refused, also if `allow` has them.";
     SERVICE_ACCEPT_PROXY: Vec<IpNet> = "service.accept_proxy", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.5\"]"), Reload,
         "The addresses and networks of proxies in front of this service. Their connections must begin with a header of the PROXY protocol, v1 or v2. The client's address in the header is used for access rules, limits, balancing and logs. Headers of other senders are not read.";
-    SERVICE_SEND_PROXY: Option<ProxyHeader> = "service.send_proxy", Kind::Word(ProxyHeader::WORDS, &[]), Commented("\"v2\""), Reload,
+    SERVICE_SEND_PROXY: Option<ProxyHeader> = "service.send_proxy", Kind::Word(ProxyHeader::WORDS), Commented("\"v2\""), Reload,
         "Begin each connection to a backend with a header of the PROXY protocol, so that the backend learns the client's address. The backend has to expect it. Health checks that send data also begin with the header, unless they have a `port` of their own. v1: text. v2: binary.";
     SERVICE_KEEPALIVE: Duration = "service.keepalive", Kind::OrOff(&Kind::Duration(Duration::from_secs(1), NEVER)), Default("\"60s\""), Reload,
         "After this time without data, TCP keepalive probes are sent to the client and the backend. After twice this time, the connections of those that have disappeared are closed. Has no effect where `timeout` is shorter.";
-    SERVICE_DRAIN_TIMEOUT: Duration = "service.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Default("\"5m\""), Reload,
-        "When a virtual IP moves to another node as planned, its open connections continue on the old node for this time. If that node stops: for 30 s at most.";
-    SERVICE_LOG: ConnectionLog = "service.log", Kind::Word(ConnectionLog::WORDS, &[]), Default("\"none\""), Reload,
+    SERVICE_DRAIN_TIMEOUT: Option<Duration> = "service.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Commented("\"1h\""), Reload,
+        "When a virtual IP moves to another node as planned, its open connections continue on the old node for this time. Default: for as long as they live, but for 5 minutes once that node is drained, or has clients of its own that can't reach the new holder. If that node stops: for 30 s at most.";
+    SERVICE_LOG: ConnectionLog = "service.log", Kind::Word(ConnectionLog::WORDS), Default("\"none\""), Reload,
         "Log each finished connection. connections: client, backend, times, bytes, retries and how it ended, as named fields. tcplog: the same in HAProxy's format, for tools that read it.";
     SERVICE_TIMEOUT: Table = "service.timeout", Kind::Inline, Optional(""), Reload,
-        "Timeouts, with HAProxy's meaning. With `forward = \"kernel\"`, `client` and `server` count only if one of them differs from its default, and only for half-closed connections.";
+        "Timeouts, with HAProxy's meaning. With `forward = \"kernel\"`, the longer one of `client` and `server` ends half-closed connections; if both are 50s, an hour applies.";
     SERVICE_TIMEOUT_CONNECT: Duration = "service.timeout.connect", TIMEOUT, Default("\"5s\""), Reload,
-        "The timeout of one attempt to connect to a backend. If all backends that a client may get refuse the connection, the proxy retries for this time in total. If another backend, such as a `backup`, could replace them, the proxy retries until the health check has had the time to mark them as down.";
-    SERVICE_TIMEOUT_CLIENT: Duration = "service.timeout.client", TIMEOUT, Default("\"50s\""), Reload,
-        "How long a connection may be idle while the proxy waits for the client.";
-    SERVICE_TIMEOUT_SERVER: Duration = "service.timeout.server", TIMEOUT, Default("\"50s\""), Reload,
-        "How long a connection may be idle while the proxy waits for the backend.";
+        "The timeout of one attempt to connect to a backend. A client without another backend gets four attempts. If the backends refuse the connection, the proxy retries for at least this time in total. If another backend, such as a `backup`, could replace them, the proxy retries until the health check has had the time to mark them as down.";
+    SERVICE_TIMEOUT_CLIENT: Option<Duration> = "service.timeout.client", TIMEOUT, Commented("\"1h\""), Reload,
+        "How long a connection may be idle while the proxy waits for the client. Default: 1h, but 50s for UDP and for a connection on which no byte has passed yet.";
+    SERVICE_TIMEOUT_SERVER: Option<Duration> = "service.timeout.server", TIMEOUT, Commented("\"1h\""), Reload,
+        "How long a connection may be idle while the proxy waits for the backend. It has the same default as `client`.";
     SERVICE_TIMEOUT_QUEUE: Duration = "service.timeout.queue", TIMEOUT, Default("\"5s\""), Reload,
         "How long clients wait while the backends are full, drained or not checked yet. A service closes new clients at once if all its backends are down, or if it has had no usable one for this time.";
     SERVICE_TIMEOUT_CHECK: Option<Duration> = "service.timeout.check", INTERVAL, Commented("\"2s\""), Reload,
         "The timeout of a health check that has no `timeout` of its own. Default: the check's `interval`.";
     SERVICE_CHECK: Table = "service.check", Kind::Inline, Optional(""), Reload,
         "The health check of the backends.";
-    SERVICE_CHECK_TYPE: CheckType = "service.check.type", Kind::Word(CheckType::WORDS, &[]), Default("\"tcp\""), Reload,
+    SERVICE_CHECK_TYPE: CheckType = "service.check.type", Kind::Word(CheckType::WORDS), Default("\"tcp\""), Reload,
         "tcp: the backend accepts a TCP connection. The connection is reset at once, so the backend's program doesn't notice it. udp: it answers the datagrams of `steps`; without `expect`, its host does not report a closed port. http: it answers a request. tls: it completes a TLS handshake. tls-hello: it answers a hello of SSL 3.0 with a handshake or an alert. redis, smtp, mysql, postgres: it answers in this protocol. exec: `command` succeeds. agent: as tcp, and a program on `port` says how the backend is. none: backends are never checked and count as up.";
     SERVICE_CHECK_ADDRESS: Option<Endpoint> = "service.check.address", Kind::Endpoint(Some(0)), Commented("\"192.168.57.11\""), Reload,
         "The IP address that is checked, with or without a port. Default: the backend's own.";
@@ -538,16 +541,18 @@ settings! {
     SERVICE_CHECK_STRICT: Option<bool> = "service.check.strict", Kind::Flag, Commented("true"), Reload,
         "Read answers as HAProxy does. Malformed HTTP fails the check. A percentage that an agent reports is rounded down to a whole weight of at most 256, so 50% of the weight 1 is 0. Default: false.";
     SERVICE_CHECK_TLS: Option<bool> = "service.check.tls", Kind::Flag, Commented("true"), Reload,
-        "Speak TLS 1.2 or 1.3: from the first byte, or with mysql and postgres after their request for it. The server's certificate is not verified. Default: false.";
+        "Speak TLS 1.2 or 1.3: from the first byte, or with mysql and postgres after their request for it. Only `ca_file` makes the check verify the server's certificate. Default: false.";
     SERVICE_CHECK_SERVER_NAME: Option<String> = "service.check.server_name", Kind::Text, Commented("\"www.example.net\""), Reload,
         "With TLS: the name of the server (SNI), or off. Default: `host`, else the backend's host name.";
+    SERVICE_CHECK_CA_FILE: Option<PathBuf> = "service.check.ca_file", Kind::Path, Commented("\"/etc/chinthe/ca.pem\""), Reload,
+        "With TLS: the PEM file with the trusted certificate authorities. The check fails unless the server's certificate is from one of them, has not expired, and has `server_name` in its subjectAltName. If that is off, or defaults to an IP address, any name passes. Each reload reads the file again.";
     SERVICE_CHECK_ALPN: Vec<String> = "service.check.alpn", Kind::NonEmpty(&Kind::Text), Commented("[\"http/1.1\"]"), Reload,
         "With TLS: the protocols that the handshake offers (ALPN). Default: none.";
     SERVICE_CHECK_CERTIFICATE_FILE: Option<PathBuf> = "service.check.certificate_file", Kind::Path, Commented("\"/etc/chinthe/client.pem\""), Reload,
         "With TLS: the PEM file with a client certificate and its chain. Each reload reads the file again.";
     SERVICE_CHECK_KEY_FILE: Option<PathBuf> = "service.check.key_file", Kind::Path, Commented("\"/etc/chinthe/client-key.pem\""), Reload,
         "The PEM file with the private key of the client certificate. Default: `certificate_file`.";
-    SERVICE_CHECK_SEND_PROXY: Option<CheckHeader> = "service.check.send_proxy", Kind::Word(CheckHeader::WORDS, &[]), Commented("\"v1\""), Reload,
+    SERVICE_CHECK_SEND_PROXY: Option<CheckHeader> = "service.check.send_proxy", Kind::Word(CheckHeader::WORDS), Commented("\"v1\""), Reload,
         "The PROXY header with which the check begins. Default: the same header as for the backend's clients, if the check is more than a TCP handshake and has no `address` or `port`.";
     SERVICE_CHECK_STEPS: Tables = "service.check.steps", Kind::Rows, Commented("[{ expect = \"^220 \" }, { send = \"QUIT\\r\\n\" }]"), Reload,
         "Data to send and replies to expect, in this order, like HAProxy's `tcp-check`. With the types tcp and udp, the steps are the whole check. With http, they run after the request and the test of `status`.";
@@ -581,7 +586,7 @@ settings! {
         "mysql, postgres: log in as this user, without a password. Default: `postgres`; a mysql check without a user also succeeds if the server refuses the login.";
     SERVICE_CHECK_DATABASE: Option<String> = "service.check.database", Kind::Text, Commented("\"shop\""), Reload,
         "mysql, postgres: the database that a server must open if it accepts the user. Default: none.";
-    SERVICE_CHECK_LOGIN: Option<MysqlLogin> = "service.check.login", Kind::Word(MysqlLogin::WORDS, &[]), Commented("\"post-41\""), Reload,
+    SERVICE_CHECK_LOGIN: Option<MysqlLogin> = "service.check.login", Kind::Word(MysqlLogin::WORDS), Commented("\"post-41\""), Reload,
         "mysql: the login of HAProxy's `mysql-check` instead of a complete one. none: the greeting is enough. pre-41, post-41: every answer but an error is enough. A server can block the node after many such checks (`max_connect_errors`).";
     SERVICE_CHECK_COMMAND: Vec<String> = "service.check.command", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/backend-ok\"]"), Reload,
         "exec: the program and its arguments. The environment has CHINTHE_SERVICE, CHINTHE_BACKEND, CHINTHE_ADDRESS and CHINTHE_PORT, and the same values as HAPROXY_PROXY_NAME, HAPROXY_SERVER_NAME, HAPROXY_SERVER_ADDR and HAPROXY_SERVER_PORT.";
@@ -593,7 +598,7 @@ settings! {
         "A text that the agent gets before it answers.";
     SERVICE_CHECK_AGENT_INTERVAL: Option<Duration> = "service.check.agent_interval", INTERVAL, Commented("\"5s\""), Reload,
         "The time between two requests to the agent, and its time to answer. Default: `interval`.";
-    SERVICE_CHECK_PASSES_ON: Option<PassesOn> = "service.check.passes_on", Kind::Word(PassesOn::WORDS, &[]), Commented("\"one\""), Reload,
+    SERVICE_CHECK_PASSES_ON: Option<PassesOn> = "service.check.passes_on", Kind::Word(PassesOn::WORDS), Commented("\"one\""), Reload,
         "On which nodes the check is meant to succeed. one: a failure is no problem in the status while another node passes the check, as for a local primary database. Default: all.";
     SERVICE_CHECK_TESTS_ROLE: Option<bool> = "service.check.tests_role", Kind::Flag, Commented("true"), Reload,
         "The check asks for a role, such as the primary of a database, so some backends are meant to fail it. A backend that replies with another role is no problem and fires no alert, while another backend serves. Default: false.";
@@ -618,8 +623,8 @@ settings! {
     SERVICE_BACKEND_NAME: String = "service.backend.name", Kind::Name, Required("\"web1\""), Reload,
         "The name, unique within the service.";
     SERVICE_BACKEND_ADDRESS: Endpoint = "service.backend.address", Kind::Endpoint(None), Required("\"192.168.56.11:80\""), Reload,
-        "Host and port. All addresses of a host name are used. A name that begins with `_` and has no port is that of SRV records: \"_postgresql._tcp.example.net\". The daemon starts even if the lookup fails.";
-    SERVICE_BACKEND_FAMILY: Family = "service.backend.family", Kind::Word(Family::WORDS, &[]), Default("\"any\""), Reload,
+        "Host and port. Up to 64 addresses of a host name are used. A name that begins with `_` and has no port is that of SRV records: \"_postgresql._tcp.example.net\". The daemon starts even if the lookup fails.";
+    SERVICE_BACKEND_FAMILY: Family = "service.backend.family", Kind::Word(Family::WORDS), Default("\"any\""), Reload,
         "Use only the \"ipv4\" or only the \"ipv6\" addresses of the backend's host name. With \"prefer-ipv4\" or \"prefer-ipv6\", the addresses of the other IP version are used if the name has none of the preferred one. HAProxy: `ipv4@`, `resolve-prefer`.";
     SERVICE_BACKEND_WEIGHT: u16 = "service.backend.weight", Kind::Integer(0, 256), Default("1"), Reload,
         "The backend's share of new connections relative to the other weights. 0: none.";
@@ -627,7 +632,7 @@ settings! {
         "Use this backend only while all other backends are down or take no new connections, as after `drain`. A failed connection to another backend is not enough: its health check has to mark it as down. Of several such backends, the first one in the file is used.";
     SERVICE_BACKEND_MAX_CONNECTIONS: Option<usize> = "service.backend.max_connections", CONNECTIONS, Commented("100"), Reload,
         "The number of connections that all nodes together may have open to the backend; with a host name, to each of its addresses. When all backends that a client may get have reached their limits, the client waits for up to `timeout.queue`. Default: no limit.";
-    SERVICE_BACKEND_SEND_PROXY: Option<ProxyHeader> = "service.backend.send_proxy", Kind::Word(ProxyHeader::WORDS, &[]), Commented("\"v1\""), Reload,
+    SERVICE_BACKEND_SEND_PROXY: Option<ProxyHeader> = "service.backend.send_proxy", Kind::Word(ProxyHeader::WORDS), Commented("\"v1\""), Reload,
         "The service's `send_proxy` for this backend alone.";
     SERVICE_BACKEND_CHECK: Table = "service.backend.check", Kind::Override("service.check"), Commented("{ port = 8008 }"), Reload,
         "Values of the service's `check` that differ for this backend.";

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::guard::record_and_count_recent;
 use crate::model::Time;
+use chinthe_election::guard::record_and_count_recent;
 
 /// A process counts as hung after this time without a heartbeat, unless `hang_timeout` is longer.
 const SILENCE: Duration = Duration::from_secs(4);

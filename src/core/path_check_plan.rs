@@ -15,16 +15,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use crate::election::Rank;
-use crate::local::Context;
-use crate::members::Member;
+use crate::local::{Context, NodeState};
 use crate::model::{
     Cause, Holder, ListenerState, MemberId, PathCheckSettings, PortId, PortReachability,
     ServiceSettings, Time, VipState,
 };
+use crate::output::{Effects, Output};
 use crate::path_checks::{Host, OwnRole, PathToCheck, PlannedPathCheck, Source, VIP_INTERVAL, Way};
 use crate::services::{Backend, Service};
 use crate::vip::VipInstance;
+use crate::vip::Vips;
+use chinthe_election::Rank;
+use chinthe_election::members::Member;
 
 /// How many backups run path checks (test connections) through each VIP to its holder.
 const CHECKING_NODES: usize = 2;
@@ -59,15 +61,41 @@ pub(crate) struct PathCheckPlan {
     closed_ports: usize,
     /// The number of closed ports in the cluster has fallen since the previous plan. An operator
     /// may have repaired all nodes, so the failed path checks run again at once.
-    pub(crate) has_repair: bool,
+    has_repair: bool,
     planned_at: Time,
     /// The core's counter of changes (`Core::revision`) when the last plan was made.
     revision: u64,
 }
 
 impl PathCheckPlan {
+    /// Plans the path checks for the present holders of the VIPs, and passes their latest results
+    /// to each VIP's policy.
+    pub(crate) fn update(
+        &mut self,
+        node: &mut NodeState,
+        vips: &mut Vips,
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        let revision = effects.revision + node.members.revision();
+        let context = node.context(now);
+        let Some(checks) = self.replan_if_due(vips, revision, &context) else {
+            return;
+        };
+        let own = own_role_in_path_checks(vips, &context);
+        let NodeState { paths, members, .. } = node;
+        let changed_checks = paths.replace_checks(checks, self.has_repair);
+        if paths.update_advertised_results(own, members, now) {
+            effects.publish_node_change();
+        }
+        effects
+            .outputs
+            .extend(changed_checks.map(Output::CheckPaths));
+        vips.record_path_results(&paths.results_by_vip(own), now, effects);
+    }
+
     /// Plans the path checks for the present holders. Returns `None` if no new plan is due.
-    pub(crate) fn replan_if_due(
+    fn replan_if_due(
         &mut self,
         vips: &[VipInstance],
         revision: u64,
@@ -134,7 +162,7 @@ fn spread_over_time(checks: Vec<PlannedPathCheck>) -> impl Iterator<Item = Plann
 }
 
 /// The facts about this node's configuration and state that the evaluation of path checks needs.
-pub(crate) fn own_role_in_path_checks(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
+fn own_role_in_path_checks(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
     let own_addresses = [
         Some(context.node.settings.address),
         context.node.paths.host.other_address,
@@ -358,7 +386,7 @@ impl PathCheckPlanner<'_> {
         let mut able = self
             .context
             .members
-            .candidates(vip.id(), self.context.now)
+            .responsive_backups(vip.id(), self.context.now)
             .filter(|other| !other.vip.in_ring);
         let own = vip.candidate.rank(self.context);
         match vip.candidate.ineligibility {
@@ -439,7 +467,7 @@ impl PathCheckPlanner<'_> {
         let mut candidates = self
             .context
             .members
-            .holders_and_candidates(vip.id(), self.context.now);
+            .alive_and_eligible(vip.id(), self.context.now);
         let other = candidates.find(|other| other.vip.mac == next)?;
         self.context
             .node

@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::members::{MemberState, Members};
 use crate::model::{ConnectionList, Incarnation, MemberId, Time, VipId};
+use chinthe_election::members::{MemberState, Members};
 
 /// How long a member's lists of connections are kept: longer than the longest interval at which it
 /// sends them. At the usual interval each client is then in two lists, in case a datagram is lost.

@@ -7,13 +7,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use strum::VariantArray;
+use strum::{EnumCount, VariantArray};
 
+use chinthe_core::GuardInput;
+use chinthe_core::HealthInput;
+use chinthe_core::NodeInput;
+use chinthe_core::PathInput;
+use chinthe_core::PeerInput;
+use chinthe_core::VipInput;
 use chinthe_core::path_checks::{ClientActivity, Host, PathCheckOutcome};
 use chinthe_core::{
-    CheckFailure, CheckId, Core, FailureKind, Incarnation, Input, InputKind, LinkState,
-    MemberGossip, MemberId, Message, Output, OverrideTarget, ResolvedAddress, Time,
-    ideal_guard_reply,
+    CheckFailure, CheckId, Core, FailureKind, Incarnation, Input, LinkState, MemberGossip,
+    MemberId, Message, Output, OverrideTarget, ResolvedAddress, Time, ideal_guard_reply,
 };
 use chinthe_wire::{member_id, message};
 
@@ -25,6 +30,78 @@ const SECOND_NODE: u8 = 1;
 const LOSES_MESSAGES: u8 = 2;
 const GUARD_IS_SILENT: u8 = 4;
 const CHANGES_MESSAGES: u8 = 8;
+
+/// Each input without its values. The corpus depends on their order, so a new one goes last.
+#[derive(Clone, Copy, VariantArray)]
+enum InputKind {
+    Received,
+    OtherVersion,
+    Contact,
+    SeedResolved,
+    Gossip,
+    Forget,
+    GuardResigned,
+    Resolved,
+    HealthChecked,
+    HealthRepeated,
+    CommandChecked,
+    FileChecked,
+    HealthViews,
+    Override,
+    Synced,
+    Transfers,
+    Notified,
+    ConnectOverdue,
+    ConnectSucceeded,
+    ConnectFailed,
+    Advised,
+    Listening,
+    ConnectionsCounted,
+    ResetConfirmed,
+    ConnectionsListed,
+    Hidden,
+    NotDraining,
+    RingRefused,
+    Reached,
+    Held,
+    Released,
+    HoldLost,
+    AddressProbed,
+    AddressAnswered,
+    Link,
+    Neighbour,
+    Gateway,
+    PathChecked,
+    Host,
+    Clients,
+    Adopt,
+    Addition,
+    Offer,
+    OwnAddress,
+    GuardIncarnation,
+    GuardRuns,
+    FenceInstalled,
+    Paused,
+    Shutdown,
+    BecomesWitness,
+    BackendLoads,
+    OwnClientStayed,
+    OverrideTable,
+    Command,
+}
+
+// Six variants of `Input` stand for the inputs of a part.
+const _: () = assert!(
+    InputKind::VARIANTS.len()
+        == Input::COUNT - 6
+            + PeerInput::COUNT
+            + NodeInput::COUNT
+            + GuardInput::COUNT
+            + VipInput::COUNT
+            + HealthInput::COUNT
+            + PathInput::COUNT,
+    "an input has no kind"
+);
 
 pub(super) fn run(mut cores: [Core; 2], mut now: Time, data: &[u8]) {
     let mut values = Values(data);
@@ -84,13 +161,13 @@ fn member(node: usize) -> MemberId {
 }
 
 fn received(node: usize, message: Message) -> Input {
-    Input::Received {
+    Input::Peer(PeerInput::Received {
         from: member(node),
         address: IpAddr::from([192, 168, 56, 21 + node as u8]),
         incarnation: Incarnation([1; 16]),
         message,
         age: Duration::ZERO,
-    }
+    })
 }
 
 /// The bytes that are not used yet. A method returns `None` if they aren't a valid value.
@@ -126,12 +203,12 @@ impl Values<'_> {
         let member = member(1 - node);
         Some(match kind {
             Kind::Received => received(1 - node, message::decode(&self.read::<Vec<u8>>()?).ok()?),
-            Kind::OtherVersion => Input::OtherVersion,
-            Kind::Contact => Input::Contact(self.read()?),
-            Kind::SeedResolved => Input::SeedResolved {
+            Kind::OtherVersion => Input::Node(NodeInput::OtherVersion),
+            Kind::Contact => Input::Node(NodeInput::Contact(self.read()?)),
+            Kind::SeedResolved => Input::Node(NodeInput::SeedResolved {
                 host: self.read()?,
                 addresses: self.read()?,
-            },
+            }),
             Kind::Gossip => Input::Gossip {
                 member,
                 values: MemberGossip {
@@ -141,14 +218,14 @@ impl Values<'_> {
                 },
                 wall_clock: self.read()?,
             },
-            Kind::Forget => Input::Forget(member),
-            Kind::GuardResigned => Input::GuardResigned {
+            Kind::Forget => Input::Node(NodeInput::Forget(member)),
+            Kind::GuardResigned => Input::Peer(PeerInput::GuardResigned {
                 of: member,
                 resignation: chinthe_core::Resignation {
                     vip,
                     ..self.read()?
                 },
-            },
+            }),
             Kind::Resolved
             | Kind::HealthChecked
             | Kind::HealthRepeated
@@ -156,84 +233,122 @@ impl Values<'_> {
             | Kind::ConnectOverdue
             | Kind::ConnectSucceeded
             | Kind::Advised => self.input_of_backend(kind, core, now)?,
-            Kind::CommandChecked => Input::CommandChecked {
+            Kind::CommandChecked => Input::Health(HealthInput::CommandChecked {
                 check: CHECK,
                 failure: self.read()?,
                 age: self.duration()?,
                 is_extra: self.read()?,
-            },
-            Kind::FileChecked => Input::FileChecked {
+            }),
+            Kind::FileChecked => Input::Health(HealthInput::FileChecked {
                 check: CHECK,
                 number: self.read()?,
-            },
-            Kind::HealthViews => Input::HealthViews {
+            }),
+            Kind::HealthViews => Input::Health(HealthInput::HealthViews {
                 member,
                 service,
                 verdicts: self.read()?,
-            },
+            }),
             Kind::Override => Input::Override {
+                target: self.target(core)?,
+                entry: {
+                    let (value, stamp, expires_unix_ms) = self.read()?;
+                    chinthe_core::Override {
+                        expires_unix_ms,
+                        ..chinthe_core::Override::new(value, stamp)
+                    }
+                },
+            },
+            Kind::Command => Input::Command {
                 target: self.target(core)?,
                 entry: self.read()?,
             },
-            Kind::Notified => Input::Notified {
-                vip,
-                has_failed: self.read()?,
+            Kind::OverrideTable => Input::OverrideTable {
+                member,
+                history: self.read()?,
+                stamps: self.read()?,
             },
-            Kind::Synced => Input::Synced,
-            Kind::Transfers => Input::Transfers(self.read()?),
-            Kind::Listening => Input::Listening {
+            Kind::Notified => Input::Vip(
+                vip,
+                VipInput::Notified {
+                    has_failed: self.read()?,
+                },
+            ),
+            Kind::Synced => Input::Node(NodeInput::Synced),
+            Kind::Transfers => Input::Node(NodeInput::Transfers(self.read()?)),
+            Kind::Listening => Input::Health(HealthInput::Listening {
                 service,
                 listening: self.read()?,
-            },
-            Kind::ConnectionsCounted => Input::ConnectionsCounted {
+            }),
+            Kind::ConnectionsCounted => Input::Vip(
                 vip,
-                connections: self.read()?,
-            },
-            Kind::ResetConfirmed => Input::ResetConfirmed {
+                VipInput::ConnectionsCounted {
+                    connections: self.read()?,
+                },
+            ),
+            Kind::ResetConfirmed => Input::Vip(
                 vip,
-                reset: self.read()?,
-            },
-            Kind::ConnectionsListed => Input::ConnectionsListed(self.read()?),
-            Kind::Hidden => Input::Hidden { vip },
-            Kind::NotDraining => Input::NotDraining { vip },
-            Kind::RingRefused => Input::RingRefused(self.read()?),
-            Kind::Reached => Input::Reached {
+                VipInput::ResetConfirmed {
+                    reset: self.read()?,
+                },
+            ),
+            Kind::ConnectionsListed => Input::Guard(GuardInput::ConnectionsListed(self.read()?)),
+            Kind::Hidden => Input::Vip(vip, VipInput::HiddenFromArp),
+            Kind::OwnClientStayed => Input::Vip(vip, VipInput::OwnClientStayed),
+            Kind::NotDraining => Input::Vip(vip, VipInput::NotDraining),
+            Kind::RingRefused => Input::Guard(GuardInput::RingRefused(self.read()?)),
+            Kind::Reached => Input::Vip(
                 vip,
-                reached: self.read()?,
-            },
-            Kind::Held => Input::Held {
+                VipInput::SpreadChecked {
+                    reached: self.read()?,
+                },
+            ),
+            Kind::Held => Input::Vip(
                 vip,
-                until: now + self.duration()?,
-            },
-            Kind::Released => Input::Released { vip },
-            Kind::HoldLost => Input::HoldLost {
+                VipInput::Held {
+                    until: now + self.duration()?,
+                },
+            ),
+            Kind::Released => Input::Vip(vip, VipInput::Released),
+            Kind::HoldLost => Input::Vip(
                 vip,
-                cause: self.read()?,
-            },
-            Kind::AddressProbed => Input::AddressProbed {
+                VipInput::HoldLost {
+                    cause: self.read()?,
+                },
+            ),
+            Kind::AddressProbed => Input::Vip(
                 vip,
-                requested_at: now - self.duration()?,
-                competitors: self.read()?,
-            },
-            Kind::AddressAnswered => Input::AddressAnswered {
+                VipInput::AddressProbed {
+                    requested_at: now - self.duration()?,
+                    competitors: self.read()?,
+                },
+            ),
+            Kind::AddressAnswered => Input::Vip(
                 vip,
-                mac: self.read()?,
-                by_ip: self.read()?,
-            },
-            Kind::Link => Input::Link {
+                VipInput::AddressAnswered {
+                    mac: self.read()?,
+                    by_ip: self.read()?,
+                },
+            ),
+            Kind::Link => Input::Vip(
                 vip,
-                state: self.read()?,
-                mac: self.read()?,
-            },
-            Kind::Neighbour => Input::Neighbour {
+                VipInput::Link {
+                    state: self.read()?,
+                    mac: self.read()?,
+                },
+            ),
+            Kind::Neighbour => Input::Vip(
                 vip,
-                address: self.read()?,
-            },
-            Kind::Gateway => Input::Gateway {
+                VipInput::Neighbour {
+                    address: self.read()?,
+                },
+            ),
+            Kind::Gateway => Input::Vip(
                 vip,
-                answers: self.read()?,
-            },
-            Kind::PathChecked => Input::PathChecked {
+                VipInput::Gateway {
+                    answers: self.read()?,
+                },
+            ),
+            Kind::PathChecked => Input::Path(PathInput::Checked {
                 number: self.read()?,
                 outcome: self.pick(&[
                     PathCheckOutcome::Works,
@@ -243,41 +358,45 @@ impl Values<'_> {
                     PathCheckOutcome::NoBackend,
                     PathCheckOutcome::Impossible,
                 ])?,
-            },
-            Kind::Host => Input::Host(Host {
+            }),
+            Kind::Host => Input::Path(PathInput::Host(Host {
                 sources: self.read()?,
                 without_default_route: self.read()?,
                 full_vips: self.pick(&[[].into(), [vip].into()])?,
                 is_table_full: self.read()?,
                 listeners: self.read()?,
                 other_address: self.read()?,
-            }),
-            Kind::Clients => Input::Clients(ClientActivity {
+            })),
+            Kind::Clients => Input::Path(PathInput::Clients(ClientActivity {
                 total: self.read()?,
                 served: self.read()?,
                 last_served: [(self.read()?, self.duration()?)].into(),
-            }),
+            })),
             Kind::BackendLoads => {
                 let backend = core.services()[0].backends().first()?;
                 let address = backend.endpoints().first()?.address()?;
                 Input::BackendLoads([((address, backend.id()).into(), self.read()?)].into())
             }
-            Kind::Adopt => Input::Adopt(vip),
-            Kind::Addition => Input::Addition {
+            Kind::Adopt => Input::Vip(vip, VipInput::Adopt),
+            Kind::Addition => Input::Vip(
                 vip,
-                report: self.read()?,
-            },
-            Kind::Offer => Input::Offer {
+                VipInput::AddedAddresses {
+                    report: self.read()?,
+                },
+            ),
+            Kind::Offer => Input::Vip(
                 vip,
-                is_offered: self.read()?,
-            },
-            Kind::OwnAddress => Input::OwnAddress(self.read()?),
-            Kind::GuardIncarnation => Input::GuardIncarnation(self.read()?),
-            Kind::GuardRuns => Input::GuardRuns(self.read()?),
-            Kind::FenceInstalled => Input::FenceInstalled,
+                VipInput::Offered {
+                    is_offered: self.read()?,
+                },
+            ),
+            Kind::OwnAddress => Input::Node(NodeInput::OwnAddress(self.read()?)),
+            Kind::GuardIncarnation => Input::Guard(GuardInput::Incarnation(self.read()?)),
+            Kind::GuardRuns => Input::Guard(GuardInput::Runs(self.read()?)),
+            Kind::FenceInstalled => Input::Guard(GuardInput::FenceInstalled),
             Kind::Paused => Input::Paused(self.duration()?),
-            Kind::Shutdown => Input::Shutdown,
-            Kind::BecomesWitness => Input::BecomesWitness(self.read()?),
+            Kind::Shutdown => Input::Node(NodeInput::Shutdown),
+            Kind::BecomesWitness => Input::Node(NodeInput::BecomesWitness(self.read()?)),
         })
     }
 
@@ -287,7 +406,7 @@ impl Values<'_> {
         let address: SocketAddr = chosen.endpoints().first()?.address()?;
         let failure = self.pick(&[None, Some(CheckFailure::Refused)])?;
         Some(match kind {
-            InputKind::Resolved => Input::Resolved {
+            InputKind::Resolved => Input::Health(HealthInput::Resolved {
                 backend,
                 name: self.read()?,
                 addresses: vec![ResolvedAddress {
@@ -296,30 +415,34 @@ impl Values<'_> {
                     share: self.read()?,
                 }],
                 failure: self.read()?,
-            },
-            InputKind::HealthChecked => Input::HealthChecked {
+            }),
+            InputKind::HealthChecked => Input::Health(HealthInput::HealthChecked {
                 backend,
                 address: Some(address),
                 failure,
                 age: self.duration()?,
                 is_extra: self.read()?,
-            },
-            InputKind::HealthRepeated => Input::HealthRepeated {
+            }),
+            InputKind::HealthRepeated => Input::Health(HealthInput::HealthRepeated {
                 backend,
                 address: Some(address),
                 failure,
                 at: now - self.duration()?,
                 duration: self.duration()?,
-            },
-            InputKind::Advised => Input::Advised {
+            }),
+            InputKind::Advised => Input::Health(HealthInput::AgentReported {
                 backend,
                 address,
                 advice: self.read()?,
                 failure,
-            },
-            InputKind::ConnectOverdue => Input::ConnectOverdue { backend, address },
-            InputKind::ConnectSucceeded => Input::ConnectSucceeded { backend, address },
-            _ => Input::ConnectFailed { backend, address },
+            }),
+            InputKind::ConnectOverdue => {
+                Input::Health(HealthInput::ConnectOverdue { backend, address })
+            }
+            InputKind::ConnectSucceeded => {
+                Input::Health(HealthInput::ConnectSucceeded { backend, address })
+            }
+            _ => Input::Health(HealthInput::ConnectFailed { backend, address }),
         })
     }
 

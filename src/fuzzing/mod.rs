@@ -37,6 +37,7 @@ pub const TARGETS: &[&str] = &[
     "health",
     "admin",
     "proxy_header",
+    "hello",
 ];
 
 /// Gives `data` to a target.
@@ -68,6 +69,7 @@ pub fn run(target: &str, data: &[u8]) {
         "health" => health::fuzz(data),
         "admin" => admin::fuzz(data),
         "proxy_header" => read_proxy_header(data),
+        "hello" => read_hello(data),
         "vrrp" => read_vrrp(data),
         "core" => inputs::run([example_core(1), example_core(2)], START, data),
         other => panic!("there is no target `{other}`"),
@@ -97,6 +99,7 @@ pub fn examples(target: &str) -> Vec<Vec<u8>> {
             ]
             .concat()
         }
+        "hello" => Vec::from_iter(chinthe_proxy::example_hello("a.example.org", Vec::new())),
         "vrrp" => [0x21, 0x31]
             .map(|kind| [&[kind, 51, 100, 1][..], &[1; 40]].concat())
             .into(),
@@ -117,6 +120,16 @@ const ROUTE: Route = Route {
 
 fn text(data: &[u8]) -> String {
     String::from_utf8_lossy(data).into_owned()
+}
+
+/// The bytes after a complete hello must not change its name.
+fn read_hello(data: &[u8]) {
+    let whole = chinthe_proxy::read_hello(data);
+    if let named @ chinthe_proxy::Hello::Named(_) =
+        chinthe_proxy::read_hello(&data[..data.len() / 2])
+    {
+        assert_eq!(named, whole);
+    }
 }
 
 /// A message that can be read has to survive being written and read again.

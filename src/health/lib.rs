@@ -37,11 +37,12 @@ pub use self::probes::agent::AgentReport;
 pub use self::probes::protocols::fuzz;
 pub use self::tasks::HealthReport;
 pub use self::tasks::backends::HealthCheckResult;
+pub use self::tasks::name_servers::look_up_blocking;
 pub use self::tasks::names::LookupResult;
 pub use self::tasks::notify::{Commands, NotifyFailure, StateChange};
 pub use self::tasks::path_checks::{PathCheck, PathOutcome, PathSource};
-pub use self::tasks::service_records::look_up_blocking;
-pub use self::transport::tls::read_client_certificates;
+pub use self::tasks::tracked::find_programs_awaiting_quiet_addresses;
+pub use self::transport::tls::read_tls_files;
 
 use self::tasks::backends::{BackendCheck, CheckedBackend, Down};
 use self::tasks::{Reporter, Task, backends, notify, path_checks, tracked};
@@ -127,7 +128,7 @@ impl HealthChecks {
         self.order(Order::PortClosed(backend, address));
     }
 
-    /// Pauses a backend's health checks, or resumes them at once. A check that is interrupted is
+    /// Pauses a backend's health checks, or starts them again at once. A check that is interrupted is
     /// not reported.
     pub fn pause(&self, backend: BackendId, pause: bool) {
         self.order(Order::Pause { backend, pause });
@@ -163,6 +164,7 @@ impl Drop for HealthChecks {
 async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
     let mut backends: BTreeMap<BackendId, BackendCheck> = BTreeMap::new();
     let mut commands: BTreeMap<CheckId, (Check, Arc<Notify>, Task)> = BTreeMap::new();
+    let lookups = tasks::lookups::Lookups::default();
     let mut notifier = notify::Notifier::default();
     let mut paths = path_checks::PathChecks::new();
     while let Some(order) = orders.recv().await {
@@ -178,7 +180,7 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                         Some(unchanged) if *unchanged.target == target => unchanged,
                         before => {
                             started += 1;
-                            BackendCheck::start(target, started - 1, before, &report)
+                            BackendCheck::start(target, started - 1, before, &lookups, &report)
                         }
                     };
                     backends.insert(check.target.id, check);

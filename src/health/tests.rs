@@ -84,7 +84,7 @@ async fn next(reports: &mut Receiver<HealthReport>) -> HealthCheckResult {
         HealthReport::Lookup(_) => Box::pin(next(reports)).await,
         other @ (HealthReport::Agent(_)
         | HealthReport::Command { .. }
-        | HealthReport::EmptyFile { .. }
+        | HealthReport::NoNumber { .. }
         | HealthReport::Notified { .. }
         | HealthReport::Path { .. }) => {
             panic!("{other:?}")

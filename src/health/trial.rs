@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::probes::agent::{self, Agent};
 use crate::probes::steps::Passed;
 use crate::tasks::backends::{self, CheckedBackend, GROUP_DISTANCE, GROUP_SIZE};
+use crate::tasks::lookups::Lookups;
 use crate::tasks::{names, tracked};
 use chinthe_config::{Check, HealthCheckKind, Service};
 use chinthe_core::{BackendId, CheckFailure, CheckId, CommandFailure, LastLines};
@@ -42,11 +43,12 @@ pub fn run(services: &[Service], checks: Vec<Check>) -> io::Result<Results> {
     let results = runtime.block_on(async {
         let deadline = Instant::now() + TIME_LIMIT;
         let mut of_backends = JoinSet::new();
+        let lookups = Lookups::default();
         for (number, backend) in backends::targets(services).into_iter().enumerate() {
-            let backend = Arc::new(backend);
+            let (backend, lookups) = (Arc::new(backend), lookups.clone());
             of_backends.spawn(async move {
                 sleep(GROUP_DISTANCE * (number / GROUP_SIZE) as u32).await;
-                let result = repeat_if_failed(deadline, || check_backend(&backend)).await;
+                let result = repeat_if_failed(deadline, || check_backend(&backend, &lookups)).await;
                 (
                     backend.id,
                     result.filter(|result| *result != Err(CheckFailure::Resources)),
@@ -56,7 +58,12 @@ pub fn run(services: &[Service], checks: Vec<Check>) -> io::Result<Results> {
         let mut of_checks = JoinSet::new();
         for check in checks {
             of_checks.spawn(async move {
-                let run = || async { tracked::run_once(&check, &mut Agent::default()).await };
+                let run = || async {
+                    match tracked::run_once(&check, &mut Agent::default()).await {
+                        Ok(outcome) => Some(outcome),
+                        Err(tracked::NoNumber { is_empty }) => (!is_empty).then_some(Ok(())),
+                    }
+                };
                 let result = repeat_if_failed(deadline, run).await;
                 (
                     check.id,
@@ -89,8 +96,11 @@ where
     second.ok().flatten().or(Some(first))
 }
 
-async fn check_backend(backend: &Arc<CheckedBackend>) -> Option<Result<(), CheckFailure>> {
-    let lookup = names::look_up_once(&backend.endpoint, backend.family);
+async fn check_backend(
+    backend: &Arc<CheckedBackend>,
+    lookups: &Lookups,
+) -> Option<Result<(), CheckFailure>> {
+    let lookup = names::look_up_once(&backend.endpoint, backend.family, lookups);
     let addresses = timeout(backend.check.timeout + GRACE, lookup).await;
     let mut checks = JoinSet::new();
     for address in addresses.unwrap_or_default() {

@@ -1,6 +1,5 @@
-//! The daemon's side of the guard, the privileged process that adds and removes the VIPs'
-//! addresses: its configuration, orders and reports. [`Supervisor`] decides when the guard is
-//! replaced.
+//! The daemon's side of the [guard](chinthe_core::guard): its configuration, orders and reports.
+//! [`Supervisor`] decides when the guard is replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,15 +14,18 @@ use serde::{Deserialize, Serialize};
 use crate::setup::instance::DaemonInstanceNumber;
 use crate::upgrade::{HandoverSockets, SocketPurpose};
 use chinthe_config::{
-    ADDRESS_OWNER, Active, Announce, Config, Identity, MAX_ROUTES, Route, Secret, ServedPorts,
-    SharedPort, VipAddress,
+    ADDRESS_OWNER, Active, Announce, Config, Identity, Invisible, MAX_ROUTES, Route, Secret,
+    ServedPorts, SharedPort, VipAddress,
 };
+use chinthe_core::GuardInput;
 use chinthe_core::guard::{
     GuardVip, InheritedVip, OptionalKernelFeature, Report, VipOrder, VipReport,
 };
 use chinthe_core::supervisor::{Supervisor, SupervisorAction};
 use chinthe_core::timing::Timing;
-use chinthe_core::{Core, Incarnation, Input, Mac, Members, Time, VipId, VipInstance};
+use chinthe_core::{
+    Holders, Incarnation, Input, Mac, Members, Output, Time, VipId, VipInstance, Vips,
+};
 use chinthe_privileged::clock;
 use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Order, SpareTableOwner};
 use chinthe_privileged::launcher::{Launcher, Role};
@@ -65,8 +67,7 @@ pub(super) struct GuardSupervisor {
     pub(super) local_connections: BTreeMap<VipId, u64>,
     /// The VIPs to whose subnets this node has no route.
     unknown_subnets: BTreeSet<VipId>,
-    /// Why the guard could not install the fence, the packet filter that blocks this node's VIPs
-    /// when the daemon hangs. `None` while the fence works.
+    /// Why the guard could not install the fence. `None` while the fence works.
     pub(super) fence_missing: Option<String>,
     /// The MAC addresses of the other nodes, as last sent to the guard.
     nodes: BTreeSet<Mac>,
@@ -77,6 +78,8 @@ pub(super) struct GuardSupervisor {
     has_forwarder: Option<bool>,
     node: Identity,
     pub(super) keyring: Keyring,
+    /// An invisible character of the secret that encrypts outgoing messages.
+    pub(super) invisible_in_secret: Option<Invisible>,
     pub(super) instance: DaemonInstanceNumber,
     /// The netlink socket that owns the guard's spare nftables tables, copies of the rules that
     /// pass a VIP's packets to other nodes. The daemon keeps it open so that those tables outlast a
@@ -115,12 +118,12 @@ impl GuardSupervisor {
         interfaces: Vec<String>,
         node: &Identity,
         keyring: Keyring,
-        core: &Core,
+        timing: Timing,
         launcher: Arc<Launcher>,
         instance: DaemonInstanceNumber,
     ) -> Self {
         Self {
-            supervisor: Supervisor::new(core),
+            supervisor: Supervisor::new(timing),
             launcher,
             guard: None,
             vips: vip_settings_for_guard(config, interfaces, node),
@@ -141,16 +144,20 @@ impl GuardSupervisor {
             has_forwarder: None,
             node: node.clone(),
             keyring,
+            invisible_in_secret: None,
             instance,
             spare_owner: SpareTableOwner::open(),
-            timing: core.timing(),
+            timing,
         }
     }
 
     /// Starts the first guard, and waits until it has removed the addresses that an earlier process
-    /// left behind.
-    pub(super) fn start_first_guard(&mut self, core: &mut Core) -> Result<(), GuardError> {
-        self.start_guard(&BTreeMap::new(), core)?.await_start()
+    /// left behind. Returns the input for the core.
+    pub(super) fn start_first_guard(&mut self, vips: &Vips) -> Result<Input, GuardError> {
+        let (sealer, input) = self.new_resignation_sealer();
+        self.start_guard(&BTreeMap::new(), vips, sealer)?
+            .await_start()?;
+        Ok(input)
     }
 
     /// Starts a guard process. `inherited` has the state that it takes over from the previous guard
@@ -158,14 +165,15 @@ impl GuardSupervisor {
     fn start_guard(
         &mut self,
         inherited: &BTreeMap<VipId, InheritedVip>,
-        core: &mut Core,
+        own: &Vips,
+        sealer: Sealer,
     ) -> Result<&mut Guard, GuardError> {
         let vips = self.vips.iter().map(|vip| GuardVip {
             inherited: inherited.get(&vip.id).copied().unwrap_or_default(),
             ..vip.clone()
         });
         let config = GuardConfig {
-            vips: core.vips_for_new_guard(vips.collect()),
+            vips: own.for_new_guard(vips.collect()),
             routes: self.routes.clone(),
             former_routes: self
                 .former_routes
@@ -180,7 +188,7 @@ impl GuardSupervisor {
             address: self.node.address,
             instance: self.instance.number(),
             timing: self.timing,
-            sealer: self.new_resignation_sealer(core),
+            sealer,
         };
         (self.nodes, self.members_revision, self.has_forwarder) = Default::default();
         self.unconfined = None;
@@ -192,14 +200,34 @@ impl GuardSupervisor {
         )?))
     }
 
-    /// Creates the encryption state for the guard's resignations, the messages with which it gives
-    /// up this node's VIPs if the daemon dies. The guard sends under a random incarnation (a
-    /// process id for the cluster) of its own, which the core advertises to the other nodes.
-    fn new_resignation_sealer(&self, core: &mut Core) -> Sealer {
+    /// Creates the encryption state for the resignations that the guard sends if the daemon dies.
+    /// The guard has a random incarnation of its own, which the returned input lets the core advertise.
+    fn new_resignation_sealer(&self) -> (Sealer, Input) {
         let incarnation = Incarnation(random());
-        core.record(Input::GuardIncarnation(incarnation), clock::now());
-        self.keyring
-            .sealer(Channel::Guard, member_id(&self.node.name), incarnation)
+        let sealer = self
+            .keyring
+            .sealer(Channel::Guard, member_id(&self.node.name), incarnation);
+        (sealer, Input::Guard(GuardInput::Incarnation(incarnation)))
+    }
+
+    /// Queues the order that an output of the core has for the guard, if any.
+    pub(super) fn handle_output(&mut self, output: &Output, vips: &Vips) {
+        match *output {
+            Output::Order(vip, order) => self.queue_vip_order(vip, order),
+            Output::CountConnections { vip, reset } => {
+                self.queue_vip_order(vip, VipOrder::Reset(reset));
+            }
+            Output::SharesChanged { vip } => {
+                if let Some(vip) = vips.get(vip) {
+                    self.queue_node_traffic_shares_order(vip);
+                }
+            }
+            Output::ResetClients(ref list) => self.queue_order(&Order::ResetClients(list.clone())),
+            Output::TryNeighbour { vip, address } => {
+                self.queue_order(&Order::TryNeighbour(vip, address));
+            }
+            _ => {}
+        }
     }
 
     /// Queues an order about a VIP for the guard process. [`send_orders`](Self::send_orders) sends
@@ -215,16 +243,21 @@ impl GuardSupervisor {
 
     /// Queues an order with the proportions in which the guard process has to spread a VIP's new
     /// connections over the nodes.
-    pub(super) fn queue_node_traffic_shares_order(&mut self, vip: &VipInstance) {
+    fn queue_node_traffic_shares_order(&mut self, vip: &VipInstance) {
         self.queue_order(&Order::SetShares(vip.id(), vip.connection_shares().clone()));
     }
 
     /// Replaces the cluster's secrets, also in the guard. The first one encrypts outgoing messages,
-    /// and all are accepted for incoming ones.
-    pub(super) fn replace_secrets(&mut self, secrets: &[Secret], core: &mut Core) {
-        if self.keyring.replace(secrets.iter().map(Secret::as_bytes)) {
-            self.queue_order(&Order::SetSealer(self.new_resignation_sealer(core)));
-        }
+    /// and all are accepted for incoming ones. Returns an input for the core after a change.
+    pub(super) fn replace_secrets(&mut self, secrets: &[Secret]) -> Option<Input> {
+        self.invisible_in_secret = secrets.first().and_then(Secret::invisible_character);
+        self.keyring
+            .replace(secrets.iter().map(Secret::as_bytes))
+            .then(|| {
+                let (sealer, input) = self.new_resignation_sealer();
+                self.queue_order(&Order::SetSealer(sealer));
+                input
+            })
     }
 
     /// Stores this node's new IP address. The guard process gets it with the next
@@ -315,11 +348,11 @@ impl GuardSupervisor {
     pub(super) fn handle_report(
         &mut self,
         report: Report,
-        core: &Core,
+        Holders { vips, members }: Holders<'_>,
         metrics: &Metrics,
     ) -> Vec<Input> {
-        let inputs = self.supervisor.handle_report(&report, core);
-        let name = |vip: VipId| core.vip(vip).map_or("", |vip| vip.name());
+        let inputs = self.supervisor.handle_report(&report, vips);
+        let name = |vip: VipId| vips.get(vip).map_or("", |vip| vip.name());
         match report {
             Report::Started => {
                 if self.supervisor.has_replaced_failed_guard() {
@@ -330,15 +363,14 @@ impl GuardSupervisor {
                     self.former_routes.clear();
                 }
                 // The spreading rules need the nodes as soon as they have shares.
-                self.update_node_mac_addresses(core.members());
-                core.vips()
-                    .iter()
+                self.update_node_mac_addresses(members);
+                vips.iter()
                     .for_each(|vip| self.queue_node_traffic_shares_order(vip));
             }
             Report::Refused { error, hint } => {
                 self.handle_guard_loss(&GuardError::Refused { error, hint });
             }
-            Report::Vip(vip, VipReport::Removed) if core.vip(vip).is_some() => {
+            Report::Vip(vip, VipReport::Removed) if vips.get(vip).is_some() => {
                 metrics
                     .counters
                     .vip_address_removals
@@ -417,15 +449,20 @@ impl GuardSupervisor {
     }
 
     /// Carries out a decision about the guard process: requests a heartbeat from it, kills it, or
-    /// starts a new one. Returns true if a new guard has started.
-    pub(super) fn carry_out_action(&mut self, action: SupervisorAction, core: &mut Core) -> bool {
+    /// starts a new one. Returns the input for the core if a new guard has started.
+    pub(super) fn carry_out_action(
+        &mut self,
+        action: SupervisorAction,
+        vips: &Vips,
+    ) -> Option<Input> {
         match action {
             SupervisorAction::Ask => self.queue_order(&Order::RequestHeartbeat),
             SupervisorAction::KillHung => self.kill_guard(Some(&GuardError::Hung)),
             SupervisorAction::KillOutdated => self.kill_guard(None),
             SupervisorAction::Start(inherited) => {
-                let Err(error) = self.start_guard(&inherited, core) else {
-                    return true;
+                let (sealer, input) = self.new_resignation_sealer();
+                let Err(error) = self.start_guard(&inherited, vips, sealer) else {
+                    return Some(input);
                 };
                 Event::GuardError {
                     error: &format!("no new guard: {error}"),
@@ -434,13 +471,13 @@ impl GuardSupervisor {
                 self.supervisor.record_guard_lost(clock::now());
             }
         }
-        false
+        None
     }
 
     /// Applies a reloaded configuration. If settings have changed that a guard process gets only at
     /// its start, the guard will be replaced. `interfaces` has the network interface of each VIP on
     /// this node.
-    pub(super) fn reload(&mut self, config: &Config, interfaces: Vec<String>, core: &Core) {
+    pub(super) fn reload(&mut self, config: &Config, interfaces: Vec<String>, timing: Timing) {
         let locations = self.vip_addresses_with_interfaces();
         let before = std::mem::replace(
             &mut self.vips,
@@ -464,8 +501,8 @@ impl GuardSupervisor {
         self.foreign_addresses
             .retain(|id, _| self.vips.iter().any(|vip| vip.id == *id && is_kept(vip)));
         self.supervisor
-            .reload(core, !is_same || self.timing != core.timing());
-        self.timing = core.timing();
+            .reload(timing, !is_same || self.timing != timing);
+        self.timing = timing;
         self.record_addresses_removed_from_config(&locations);
     }
 
@@ -481,11 +518,11 @@ impl GuardSupervisor {
     /// Restores the state that the old daemon has `saved` in an upgrade. This daemon's first guard
     /// process then keeps the VIPs of the old guard, and removes the addresses and routes that the
     /// configuration no longer has.
-    pub(super) fn restore(&mut self, saved: SavedGuard, core: &Core) {
+    pub(super) fn restore(&mut self, saved: SavedGuard, vips: &Vips) {
         self.fence_missing = saved.fence_missing;
         self.record_routes_removed_from_config(&saved.routes);
         self.record_addresses_removed_from_config(&saved.locations);
-        self.supervisor.take_over_after_upgrade(core, clock::now());
+        self.supervisor.take_over_after_upgrade(vips, clock::now());
     }
 
     /// Adds copies of two sockets to the `sockets` for a new daemon, because they have to stay open
@@ -518,14 +555,14 @@ impl GuardSupervisor {
         self.former_routes.extend(former.map(|(_, route)| route));
     }
 
-    pub(super) fn problems(&self, core: &Core) -> impl Iterator<Item = Problem> {
+    pub(super) fn problems(&self, vips: &Vips) -> impl Iterator<Item = Problem> {
         let refusal = [
             OptionalKernelFeature::Ring,
             OptionalKernelFeature::Spreading,
         ]
         .iter()
         .find_map(|part| self.rejected.get(part));
-        let without_draining = core.vips().iter().find(|vip| vip.cannot_drain());
+        let without_draining = vips.iter().find(|vip| vip.cannot_drain());
         let no_draining = without_draining.map(|vip| Problem::DrainingUnavailable {
             vip: vip.name().into(),
             refusal: refusal.cloned(),
@@ -552,7 +589,13 @@ impl GuardSupervisor {
                 process: "guard".into(),
                 error,
             });
-        refusals.chain(no_draining).chain(unconfined)
+        let invisible = self
+            .invisible_in_secret
+            .map(|character| Problem::SecretHasInvisible { character });
+        refusals
+            .chain(no_draining)
+            .chain(unconfined)
+            .chain(invisible)
     }
 
     fn record_addresses_removed_from_config(&mut self, before: &BTreeSet<(IpAddr, String)>) {
@@ -628,7 +671,12 @@ fn configured_shared_ports(config: &Config) -> Vec<SharedPort> {
     config
         .services
         .iter()
-        .flat_map(|service| &service.shared_ports)
+        .flat_map(|service| {
+            service
+                .shared_ports
+                .iter()
+                .filter(|port| !service.borrowed.contains(&port.listener()))
+        })
         .copied()
         .collect()
 }
@@ -667,20 +715,21 @@ fn vip_settings_for_guard(
 mod tests {
     use super::*;
     use crate::setup::example;
+    use chinthe_core::VipInput;
     use chinthe_core::guard::{InheritedHold, ProbeTarget};
     use chinthe_core::timing::HOLD_WITHOUT_GUARD;
-    use chinthe_core::{Cause, Output, VipState, ideal_guard_reply};
+    use chinthe_core::{Cause, Core, VipState, ideal_guard_reply};
 
     const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
     /// A supervisor for a node that holds its VIP.
     fn supervisor() -> (Supervisor, Core, Time) {
         let (.., core, now) = example::holder();
-        (Supervisor::new(&core), core, now)
+        (Supervisor::new(core.node().timing), core, now)
     }
 
     fn report(supervisor: &mut Supervisor, core: &Core, report: VipReport) -> Vec<Input> {
-        supervisor.handle_report(&Report::Vip(core.vips()[0].id(), report), core)
+        supervisor.handle_report(&Report::Vip(core.vips()[0].id(), report), core.vips())
     }
 
     /// Simulates the loss of the guard, and returns the holds that the next guard inherits.
@@ -691,7 +740,7 @@ mod tests {
     ) -> BTreeMap<VipId, InheritedHold> {
         supervisor.record_guard_lost(now);
         let at = supervisor.next_deadline().expect("a guard is missing");
-        let Some(SupervisorAction::Start(holds)) = supervisor.next_action(core, at, at) else {
+        let Some(SupervisorAction::Start(holds)) = core.supervise_guard(supervisor, at, at) else {
             panic!("no start")
         };
         holds
@@ -715,10 +764,10 @@ mod tests {
     #[test]
     fn a_guard_hangs_if_it_does_not_answer_in_time() {
         let (mut supervisor, mut core, now) = supervisor();
-        let timeout = core.timing().guard_timeout();
+        let timeout = core.node().timing.guard_timeout();
         let order = VipOrder::Probe(ProbeTarget::ALL, now);
         assert_eq!(
-            supervisor.next_action(&mut core, now + timeout, now + timeout),
+            core.supervise_guard(&mut supervisor, now + timeout, now + timeout),
             None,
             "it owes no answer"
         );
@@ -733,9 +782,12 @@ mod tests {
         );
         supervisor.extend_answer_time(now + timeout);
         let end = now + timeout * 2;
-        assert_eq!(supervisor.next_action(&mut core, now + timeout, end), None);
         assert_eq!(
-            supervisor.next_action(&mut core, end, end),
+            core.supervise_guard(&mut supervisor, now + timeout, end),
+            None
+        );
+        assert_eq!(
+            core.supervise_guard(&mut supervisor, end, end),
             Some(SupervisorAction::KillHung)
         );
     }
@@ -799,18 +851,20 @@ mod tests {
         );
         replace(&mut supervisor, &mut core, now);
         assert_eq!(
-            supervisor.handle_report(&Report::Started, &core),
-            [Input::GuardRuns(true)]
+            supervisor.handle_report(&Report::Started, core.vips()),
+            [Input::Guard(GuardInput::Runs(true))]
         );
         assert!(supervisor.guard_has_addresses_of(vip));
         replace(&mut supervisor, &mut core, now);
-        let lost = Input::HoldLost {
+        let lost = Input::Vip(
             vip,
-            cause: Cause::GuardLost,
-        };
+            VipInput::HoldLost {
+                cause: Cause::GuardLost,
+            },
+        );
         assert_eq!(
-            supervisor.handle_report(&Report::Started, &core),
-            [lost, Input::GuardRuns(true)]
+            supervisor.handle_report(&Report::Started, core.vips()),
+            [lost, Input::Guard(GuardInput::Runs(true))]
         );
         assert!(!supervisor.guard_has_addresses_of(vip));
     }
@@ -832,7 +886,7 @@ mod tests {
             []
         );
         assert!(!supervisor.guard_has_addresses_of(vip));
-        let input = Input::Held { vip, until };
+        let input = Input::Vip(vip, VipInput::Held { until });
         assert_eq!(
             report(&mut supervisor, &core, VipReport::Held { until, term }),
             [input]
@@ -846,10 +900,12 @@ mod tests {
         let vip = core.vips()[0].id();
         // The node loses the VIP and acquires it again.
         core.handle(
-            Input::HoldLost {
+            Input::Vip(
                 vip,
-                cause: Cause::GuardLost,
-            },
+                VipInput::HoldLost {
+                    cause: Cause::GuardLost,
+                },
+            ),
             now,
         );
         loop {

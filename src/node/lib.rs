@@ -5,6 +5,7 @@
 //!             ├── threads "worker 0…n"   the proxy
 //!             ├── thread "health"        health checks and check commands
 //!             ├── thread "gossip"        the state that members share
+//!             ├── thread "disk"          writes the overrides and the events to the state directory
 //!             ├── thread "systemd"       readiness, status line and watchdog, if systemd asks for them
 //!             └── thread "background"    admin server, signals, reading the configuration, resolving names
 //! ```
@@ -12,8 +13,23 @@
 //! The process opens its listeners with the privileges of its launcher, and then gives them up.
 //!
 //! All threads report to the driver's inbox. The driver publishes snapshots for the admin server.
+//!
+//! A module imports only from those above it in this table.
+//!
+//! | module | has |
+//! |---|---|
+//! | `setup` | validation of the files, the core's settings, how listeners are opened |
+//! | `upgrade` | the exchange between an old and a new daemon |
+//! | `guard_supervisor` | the connection to the guard |
+//! | `cluster` | the values in gossip, the scrape targets, the migration from keepalived |
+//! | [`trial`] | the trial of a file for reload, `apply` and `doctor` |
+//! | `storage` | the state directory |
+//! | `services` | the proxy's listeners, the forwarder, path checks, draining |
+//! | `observe` | the log lines, counters and snapshots of the control loop; the timeline |
+//! | `background` | the thread for admin server, signals and reloads; the inbox of the control loop |
+//! | `driver` | the control loop |
+//! | `start` | the process from its start to its end |
 
-// A module imports only from those above it in this list. `tests/architecture.rs` checks that.
 mod setup;
 
 mod upgrade;
@@ -23,6 +39,8 @@ mod guard_supervisor;
 mod cluster;
 
 pub mod trial;
+
+mod storage;
 
 mod services;
 

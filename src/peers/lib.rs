@@ -51,6 +51,7 @@ use chinthe_wire::{member_id, message};
 
 use self::sender::Sender;
 use self::sockets::{BeaconSockets, Datagram, UnicastSocket};
+use chinthe_core::PeerInput;
 
 pub use self::identity::Identity;
 pub use self::sockets::{PORT, bind};
@@ -399,10 +400,10 @@ impl Peers {
         let message = message::decode(body)?;
         if channel == Channel::Guard {
             return match message {
-                Message::Resignation(resignation) => Ok(Input::GuardResigned {
+                Message::Resignation(resignation) => Ok(Input::Peer(PeerInput::GuardResigned {
                     of: sender,
                     resignation,
-                }),
+                })),
                 _not_for_guards => Err(Reject::Malformed),
             };
         }
@@ -419,13 +420,13 @@ impl Peers {
                     .accept_incarnation(sender, advertisement.guard, now);
             }
         }
-        Ok(Input::Received {
+        Ok(Input::Peer(PeerInput::Received {
             from: sender,
             address,
             incarnation,
             message,
             age,
-        })
+        }))
     }
 }
 

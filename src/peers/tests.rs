@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::*;
+use chinthe_core::PeerInput;
 use chinthe_core::{Resignation, VipId};
 use chinthe_wire::seal::Keyring;
 
@@ -81,9 +82,10 @@ fn wait_and_receive(peers: &mut Peers) -> Received {
 /// The next message and its sender.
 fn receive_message(peers: &mut Peers) -> (MemberId, Message) {
     match wait_and_receive(peers) {
-        Received::Input(Channel::Advertisement, Input::Received { from, message, .. }) => {
-            (from, message)
-        }
+        Received::Input(
+            Channel::Advertisement,
+            Input::Peer(PeerInput::Received { from, message, .. }),
+        ) => (from, message),
         other => panic!("{other:?}"),
     }
 }
@@ -158,10 +160,10 @@ fn a_guard_s_resignation_counts_after_its_daemon_has_advertised_the_guard() {
     };
     assert_eq!(
         input,
-        Input::GuardResigned {
+        Input::Peer(PeerInput::GuardResigned {
             of: member_id("b"),
             resignation
-        }
+        })
     );
 }
 

@@ -4,6 +4,10 @@
 //!
 //! A module imports only from those that are declared before it.
 
+#[cfg(test)]
+#[path = "../../tests/unit/skip.rs"]
+mod skip;
+
 pub mod clock;
 mod netlink;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use mio::{Poll, Waker};
 use socket2::Socket;
 
 use crate::context::admission::NodeLimits;
-use crate::context::service_table::ServiceTable;
+use crate::context::service_table::{Reservation, ServiceTable};
 use crate::context::{AcceptedClient, WorkerConfig, WorkerContext, WorkerShared};
-use crate::counters::totals::{Counters, Forwarded, ServiceCounters, ServiceLoad};
+use crate::counters::totals::{Counters, Forwarded, ServiceCounters, ServiceLoad, Traffic};
 use crate::limits::descriptors::DescriptorBudget;
 use crate::model::clock::now;
-use crate::model::plan::{Plan, ServiceIndex};
+use crate::model::plan::{MovedService, Plan, ServiceIndex};
 use crate::model::record::{ConnectionRecord, OpenConnection};
 use crate::model::report::ProxyReport;
 use crate::ports::SourcePorts;
@@ -26,9 +26,9 @@ use crate::socket::token::EventSource;
 use crate::tcp::listing::Listing;
 use crate::udp::session;
 use crate::worker::Worker;
-use crate::worker::inbox::{WorkerInbox, is_closed};
+use crate::worker::inbox::{WorkerCount, WorkerInbox, is_closed};
 use chinthe_config as config;
-use chinthe_core::{BackendLoads, BackendShares, Pools, ServiceId, Time};
+use chinthe_core::{BackendId, BackendLoads, BackendShares, Pools, ServiceId, Time};
 
 /// The listeners that change together with a [`Plan`].
 #[derive(Debug, Default)]
@@ -174,14 +174,22 @@ impl Proxy {
         }
     }
 
-    /// The argument of the last [`set_shares`](Self::set_shares).
-    pub fn shares(&self) -> BackendShares {
-        self.service_table().shares.clone().unwrap_or_default()
-    }
-
     /// The open and waiting clients of each address of a backend that has any.
     pub fn backend_loads(&self) -> BackendLoads {
         self.service_table().backend_loads()
+    }
+
+    /// Lets TCP probe both sides of the open connections for a few seconds: those to one `backend`,
+    /// or all, but not those of clients that connected to an address in `except`.
+    ///
+    /// A peer that no longer has the connection replies with a reset, which ends it. A silent peer
+    /// keeps the times of the service's `keepalive`.
+    pub fn probe_connections(&self, backend: Option<BackendId>, except: &[IpAddr]) {
+        self.notify_all(|inbox| {
+            let except = except.to_vec();
+            let probe = move |worker: &mut Worker| worker.probe_connections(backend, &except);
+            inbox.calls.push(Box::new(probe));
+        });
     }
 
     /// Accepts the clients in the listeners' queues, then closes all listeners. Open connections
@@ -190,11 +198,61 @@ impl Proxy {
         self.notify_all(|inbox| inbox.close_all_listeners = true);
     }
 
-    /// Leaves all new clients to a new daemon, which has copies of the listeners. Open connections
-    /// continue. UDP sessions pass on the backends' answers, until
-    /// [`close_listeners`](Self::close_listeners) at the latest.
-    pub fn pass_listeners_on(&self) {
-        self.notify_all(|inbox| inbox.pass_listeners_on = true);
+    /// In a new daemon: admits no client until [`resume`](Self::resume), because the old daemon still
+    /// does. Call it before the proxy gets its listeners.
+    pub fn pause(&self) {
+        self.set_paused(true);
+        self.notify_all(|inbox| inbox.calls.push(Box::new(Worker::do_without_pipes)));
+    }
+
+    /// Admits clients, after [`receive_connections`](crate::receive_connections) has ended.
+    pub fn resume(&self) {
+        self.set_paused(false);
+        self.notify_all(|inbox| inbox.calls.push(Box::new(Worker::resume)));
+    }
+
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.limits.is_paused.store(is_paused, Ordering::SeqCst);
+    }
+
+    /// The number of sockets that the open connections and sessions need.
+    pub fn count_sockets(&self) -> usize {
+        (2 * self.limits.connections.open()).saturating_sub(self.limits.sessions.open())
+    }
+
+    /// Makes sure that the workers have a service for connections of the old daemon.
+    pub(crate) fn reserve_service(&self, service: &MovedService) -> (ServiceId, Reservation) {
+        let mut table = self.service_table();
+        let (reservation, plans) = table.reserve(service);
+        for (worker, plan) in self.workers.iter().zip(plans) {
+            worker.notify(|inbox| inbox.plan = Some(plan));
+        }
+        (service.id, reservation)
+    }
+
+    pub(crate) fn count_workers(&self) -> usize {
+        self.workers.len()
+    }
+
+    /// Runs `call` in the thread of one worker. The channel receives the result.
+    pub(crate) fn call_worker<T: Send + 'static>(
+        &self,
+        number: usize,
+        call: impl FnOnce(&mut Worker) -> T + Send + 'static,
+    ) -> mpsc::Receiver<T> {
+        let (sender, result) = mpsc::channel();
+        let call = move |worker: &mut Worker| drop(sender.send(call(worker)));
+        self.workers[number].notify(|inbox| inbox.calls.push(Box::new(call)));
+        result
+    }
+
+    /// Runs `call` in the thread of each worker, and waits for the results.
+    pub(crate) fn call_workers<T: Send + 'static>(&self, call: fn(&mut Worker) -> T) -> Vec<T> {
+        let numbers = 0..self.workers.len();
+        let results: Vec<_> = numbers
+            .map(|number| self.call_worker(number, call))
+            .collect();
+        results.iter().filter_map(|one| one.recv().ok()).collect()
     }
 
     /// Copies of all listeners, for a new daemon. The channel closes when all workers have
@@ -206,29 +264,32 @@ impl Proxy {
     }
 
     /// Cuts the connections of clients that connected to one of `addresses`: those of one service,
-    /// or all.
+    /// or all. Counts the TCP connections among them.
     ///
     /// For addresses that have moved to another node: if packets of these clients no longer arrive
     /// here, their connections would only wait for a timeout.
-    pub fn abandon_connections(&self, service: Option<ServiceId>, addresses: &[IpAddr]) {
+    pub fn abandon_connections(
+        &self,
+        service: Option<ServiceId>,
+        addresses: &[IpAddr],
+    ) -> ConnectionCount {
         let index = service.and_then(|service| self.service_table().index_of(service));
-        if service.is_none() || index.is_some() {
-            self.notify_all(|inbox| inbox.abandoned.push((index, addresses.to_vec())));
+        if service.is_some() && index.is_none() {
+            return ConnectionCount(Vec::new());
         }
-    }
-
-    /// Cuts all connections of a service.
-    pub fn cut_connections(&self, service: ServiceId) {
-        let index = self.service_table().index_of(service);
-        self.notify_all(|inbox| inbox.cut_services.extend(index));
+        self.ask_for_counts(|inbox, count| inbox.abandoned.push((index, addresses.to_vec(), count)))
     }
 
     /// Counts the connections of clients that connected to one of `addresses`, and the UDP sessions
     /// that expect an answer soon.
     pub fn count_connections(&self, addresses: &[IpAddr]) -> ConnectionCount {
+        self.ask_for_counts(|inbox, count| inbox.counts.push((addresses.to_vec(), count)))
+    }
+
+    fn ask_for_counts(&self, ask: impl Fn(&mut WorkerInbox, WorkerCount)) -> ConnectionCount {
         let count = |worker: &WorkerHandle| {
-            let count = Arc::default();
-            worker.notify(|inbox| inbox.counts.push((addresses.to_vec(), Arc::clone(&count))));
+            let count = WorkerCount::default();
+            worker.notify(|inbox| ask(inbox, Arc::clone(&count)));
             count
         };
         ConnectionCount(self.workers.iter().map(count).collect())
@@ -277,7 +338,16 @@ impl Proxy {
             sum.unanswered_streaks = unanswered
                 .filter_map(|(endpoint, streak)| Some((endpoint, streak.get()?)))
                 .collect();
+            sum.addresses = table
+                .traffic()
+                .filter(|(_, traffic)| *traffic != Traffic::default())
+                .collect();
             sum.full_endpoints = table.pools.full_endpoints().collect();
+            for (backend, open) in table.open_connections() {
+                if let Some(counters) = sum.backends.get_mut(&backend) {
+                    counters.active += open as u64;
+                }
+            }
         }
         self.forwarded
             .lock()
@@ -410,7 +480,7 @@ impl Drop for Proxy {
 
 /// A number of connections. Each worker counts its own ones soon.
 #[derive(Debug)]
-pub struct ConnectionCount(Vec<Arc<OnceLock<u64>>>);
+pub struct ConnectionCount(Vec<WorkerCount>);
 
 impl ConnectionCount {
     /// The sum, as soon as all workers have counted.

@@ -9,9 +9,10 @@
 //!                        └──▶ ProxyReport: a connect failed or is overdue, or no backend is left
 //! ```
 //!
-//! The life of a connection, which stays on one worker:
+//! The life of a connection, which stays on one worker until an upgrade:
 //!
-//! 1. The worker accepts the client and chooses a backend by weight (`balance`).
+//! 1. The worker accepts the client and chooses a backend by weight (`balance`). If services share
+//!    the listener, the client's TLS hello chooses one of them first.
 //! 2. It connects to the backend. If that fails or takes much longer than usual, it tries the next
 //!    backend; a sticky client waits for a slow one. If none is left, it repeats the attempts until
 //!    the health checks have decided. Without a free place the client waits in a queue (`tcp`).
@@ -22,7 +23,8 @@
 //!    on as a reset. A stream that the proxy cuts ends with a reset, too.
 //! 5. Timeouts count the time without a byte in either direction, as in `HAProxy`'s TCP mode. After
 //!    the client timeout the backend receives an end of stream and may still answer. After the
-//!    server timeout both sides are closed. A timeout that drops data resets both sides.
+//!    server timeout both sides are closed. A timeout is a reset if the client waits for
+//!    data, or if data is undelivered.
 //!
 //! A UDP service has a session for each client instead of a connection.
 //!
@@ -48,6 +50,7 @@
 //! | `udp` | sessions |
 //! | `worker` | the event loop |
 //! | `control` | [`Proxy`], the daemon's handle for the workers |
+//! | `handover` | the move of all connections to a new daemon |
 
 mod model;
 
@@ -71,6 +74,8 @@ mod worker;
 
 mod control;
 
+mod handover;
+
 #[cfg(test)]
 mod tests;
 
@@ -81,15 +86,20 @@ pub use control::{ConnectWatch, ConnectionCount, Listeners, Proxy};
 pub use counters::by_variant::Counts;
 pub use counters::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectionLimit,
-    Counters, FIRST_BYTE_BOUNDS, Forwarded, Histogram, ServiceCounters, ServiceLoad, Traffic,
+    Counters, FIRST_BYTE_BOUNDS, Forwarded, Histogram, QUEUE_DURATION_BOUNDS, ServiceCounters,
+    ServiceLoad, Traffic,
 };
 pub use counters::unanswered::UnansweredStreak;
+pub use handover::{HANDOVER_FORMAT, receive_connections, send_connections};
 pub use limits::descriptors::{
     DescriptorBudget, count_workers, grow_descriptor_table, raise_open_files_limit,
 };
 pub use model::ending::Ending;
+pub use model::hello::{Hello, example_hello, read_hello};
 pub use model::plan::{Plan, ServicePlan};
-pub use model::record::{Bytes, CloseReason, ConnectionRecord, OpenConnection, Served};
+pub use model::record::{
+    Bytes, CloseReason, ConnectionRecord, LoggedService, OpenConnection, Served,
+};
 pub use model::report::{ConnectFailure, ProxyReport, Rejection};
 pub use model::source::{Source, SourceLimits};
 pub use socket::listener::{

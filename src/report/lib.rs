@@ -8,3 +8,5 @@ pub mod status;
 pub mod telemetry;
 
 pub mod admin;
+
+pub mod observe;

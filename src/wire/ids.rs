@@ -27,6 +27,11 @@ pub fn check_id(name: &str) -> CheckId {
     CheckId(short_hash(&[name]))
 }
 
+/// A hash of a text that is the same in all versions.
+pub fn text_hash(text: &str) -> u64 {
+    short_hash(&[text])
+}
+
 fn short_hash(parts: &[&str]) -> u64 {
     let mut hasher = blake3::Hasher::new();
     for part in parts {

@@ -14,6 +14,7 @@ pub mod tunnel;
 pub mod seal;
 
 pub mod arp;
+mod loads;
 pub mod message;
 pub mod ndp;
 pub mod proxy_header;
@@ -22,6 +23,6 @@ pub mod spread_check;
 pub mod tcp;
 pub mod vrrp;
 
-pub use ids::{backend_id, check_id, member_id, secret_id, service_id, vip_id};
+pub use ids::{backend_id, check_id, member_id, secret_id, service_id, text_hash, vip_id};
 pub use ip::{AddressUse, any_address, octets, to_ipv6};
 pub use random::random;

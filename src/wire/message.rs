@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 
+use crate::loads;
 use crate::seal::Reject;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
@@ -38,6 +39,7 @@ const BACKEND_LOADS: u16 = 13;
 const STEADY_BACKENDS: u16 = 16;
 const LOST_BACKENDS: u16 = 17;
 const WALL_CLOCK_MICROSECONDS: u16 = 19;
+const BACKEND_LOAD_DETAILS: u16 = 20;
 
 /// The longest name or version in bytes.
 const MAX_TEXT: usize = 63;
@@ -76,7 +78,8 @@ pub fn encode(message: &Message) -> Vec<u8> {
     add_extension(&mut bytes, UNSTEADY_SERVICES, unsteady_services);
     add_extension(&mut bytes, NEWEST_GENERATION, newest_generation);
     add_extension(&mut bytes, FILE_GENERATIONS, file_generations);
-    add_extension(&mut bytes, BACKEND_LOADS, backend_loads);
+    let (load_counts, load_details) = loads::split(backend_loads);
+    add_extension(&mut bytes, BACKEND_LOADS, &load_counts);
     add_extension(&mut bytes, STEADY_BACKENDS, steady_backends);
     add_extension(&mut bytes, LOST_BACKENDS, lost_backends);
     add_extension(
@@ -84,6 +87,7 @@ pub fn encode(message: &Message) -> Vec<u8> {
         WALL_CLOCK_MICROSECONDS,
         &advertisement.wall_clock_microseconds,
     );
+    add_extension(&mut bytes, BACKEND_LOAD_DETAILS, &load_details);
     bytes
 }
 
@@ -103,6 +107,7 @@ fn read_extensions(mut bytes: &[u8], advertisement: &mut Advertisement) -> Resul
         postcard::from_bytes(value).unwrap_or_default()
     }
     let extension = &mut advertisement.extension;
+    let (mut load_counts, mut load_details) = Default::default();
     while !bytes.is_empty() {
         let ((tag, value), rest) =
             postcard::take_from_bytes(bytes).map_err(|_| Reject::Malformed)?;
@@ -114,7 +119,8 @@ fn read_extensions(mut bytes: &[u8], advertisement: &mut Advertisement) -> Resul
             UNSTEADY_SERVICES => extension.unsteady_services = read(value),
             NEWEST_GENERATION => extension.newest_generation = read(value),
             FILE_GENERATIONS => extension.file_generations = read(value),
-            BACKEND_LOADS => extension.backend_loads = read(value),
+            BACKEND_LOADS => load_counts = read(value),
+            BACKEND_LOAD_DETAILS => load_details = read(value),
             STEADY_BACKENDS => extension.steady_backends = read(value),
             LOST_BACKENDS => extension.lost_backends = read(value),
             WALL_CLOCK_MICROSECONDS => advertisement.wall_clock_microseconds = read(value),
@@ -122,6 +128,7 @@ fn read_extensions(mut bytes: &[u8], advertisement: &mut Advertisement) -> Resul
         }
         bytes = rest;
     }
+    extension.backend_loads = loads::join(load_counts, load_details);
     Ok(())
 }
 
@@ -192,7 +199,7 @@ struct Entry {
     held_for_tenths: u32,
     reported_holder: Option<([u8; 8], u32)>,
     faults: u8,
-    hidden_faults: u8,
+    faults_from_marks: u8,
     failed_checks: u8,
     base_priority: u8,
     points: i32,
@@ -244,7 +251,7 @@ impl Entry {
                 .reported_holder
                 .map(|holder| (holder.member.0.to_be_bytes(), holder.term)),
             faults: vip.fitness.faults,
-            hidden_faults: vip.fitness.hidden_faults,
+            faults_from_marks: vip.fitness.faults_from_marks,
             failed_checks: vip.failed_checks,
             base_priority: vip.fitness.base_priority,
             points: vip.fitness.points,
@@ -309,7 +316,7 @@ impl Entry {
             }),
             fitness: Fitness {
                 faults: self.faults,
-                hidden_faults: self.hidden_faults,
+                faults_from_marks: self.faults_from_marks,
                 has_extra_fault,
                 has_extra_failed_check,
                 has_older_file,
@@ -401,7 +408,7 @@ mod tests {
                 effective_priority: 103,
                 fitness: Fitness {
                     faults: 2,
-                    hidden_faults: 1,
+                    faults_from_marks: 1,
                     has_extra_fault: false,
                     has_extra_failed_check: true,
                     has_older_file: false,
@@ -549,7 +556,7 @@ mod tests {
                 },
                 ..advertisement()
             }),
-            Message::Advertisement(advertisement_of_version_0_7_0()),
+            Message::Advertisement(advertisement_with_backends()),
         ]
     }
 
@@ -569,8 +576,8 @@ mod tests {
         assert_eq!(decode(&encode(&message)), Ok(message));
     }
 
-    /// An advertisement with the fields that version 0.7.0 has added.
-    fn advertisement_of_version_0_7_0() -> Advertisement {
+    /// An advertisement with the optional fields for backends, files and the wall clock.
+    fn advertisement_with_backends() -> Advertisement {
         let mut advertisement = advertisement();
         advertisement.extension.unsteady_services = vec![IndicatorId(70_000)];
         advertisement.extension.newest_generation = 3;
@@ -595,8 +602,29 @@ mod tests {
 
     #[test]
     fn the_stored_messages_are_read_and_written() {
-        assert_read_and_written(include_str!("../../tests/versions/0.6.0/messages.txt"));
         assert_read_and_written(include_str!("../../tests/versions/0.7.0/messages.txt"));
+    }
+
+    #[test]
+    fn each_value_of_a_report_about_a_backend_arrives() {
+        let mut advertisement = advertisement_with_backends();
+        let report = chinthe_core::LoadReport {
+            limit: 1,
+            load: chinthe_core::BackendLoad {
+                open: 2,
+                waiting: 3,
+                longest_wait: Duration::from_millis(4),
+            },
+            reserved: 5,
+            is_changing: true,
+            requested: 6,
+            turn: 7,
+            server: 8,
+            cut_off_for: Some(Duration::from_millis(9)),
+        };
+        advertisement.extension.backend_loads.insert(1, report);
+        let message = Message::Advertisement(advertisement);
+        assert_eq!(decode(&encode(&message)), Ok(message));
     }
 
     /// An earlier version reads a message of this one if the new bytes only follow the old ones.
@@ -622,7 +650,7 @@ mod tests {
         }
     }
 
-    /// The limits are a tenth above the sizes in version 0.3.0, which were 40 and 48 bytes.
+    /// Each VIP has an entry in every advertisement, so these bytes count up to 500 times.
     #[test]
     fn the_entry_of_a_vip_at_rest_has_few_bytes() {
         let holder = VipAdvertisement {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use chinthe_core::ProbeMethod;
 
 use crate::converged::converged;
-use crate::faults::Fault;
-use crate::machine::{Addresses, Common};
 use crate::takeover::{STEP, cluster_with};
 use crate::world::World;
+use crate::world::faults::Fault;
+use crate::world::machine::{Addresses, Common};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The index of the address that moves, in a cluster with two VIPs.

@@ -1,12 +1,13 @@
-//! A scripted cluster for `vectors`. Nodes are numbered from 1. Later nodes have higher addresses.
+//! A scripted cluster for `like_keepalived`. Nodes are numbered from 1. Later nodes have higher
+//! addresses.
 
 use std::time::Duration;
 
 use chinthe_core::{Core, Time, VipState};
 
-use crate::faults::Fault;
-use crate::machine::{self, Common, member, vip_id};
-use crate::trace::Trace;
+use crate::world::faults::Fault;
+use crate::world::machine::{self, Common, member, vip_id};
+use crate::world::trace::Trace;
 use crate::world::{CLIENTS, World};
 
 /// The settings of a node.
@@ -211,7 +212,7 @@ impl Cluster {
                 holders.contains(&node),
                 "node {node}'s state differs from its kernel"
             );
-            let reported = daemon.core.holder(vip_id(0), self.world.local(index));
+            let reported = daemon.core.holders().of(vip_id(0), self.world.local(index));
             assert_eq!(
                 reported,
                 holders.first().map(|node| member(node - 1)),

@@ -1,14 +1,14 @@
-//! P4 of `src/core/PROTOCOL.md`, and the policy: the state that a cluster has to reach after all
+//! P4 of `src/election/PROTOCOL.md`, and the policy: the state that a cluster has to reach after all
 //! faults have ended. It is derived from the machines and the configuration, not from what the
 //! cores report.
 
 use chinthe_core::{AdminState, Candidacy, Overrides, Placement, ProbeMethod, VipState};
 
-use crate::machine::{
-    Machine, SERVICE, backend_name, member, node_name, vip_id, vip_name, weight_of,
-};
 use crate::ring::{Fate, accepts, follow};
 use crate::world::World;
+use crate::world::machine::{
+    Machine, SERVICE, backend_name, member, node_name, vip_id, vip_name, weight_of,
+};
 
 /// A machine that can hold a VIP, and its effective priority.
 type Candidate = (usize, u8);
@@ -31,6 +31,7 @@ pub(crate) fn converged(world: &World) -> Result<Vec<Option<usize>>, String> {
         }
         holders.push(holder);
     }
+    check_announced_takeovers(world)?;
     check_shares(world, &holders)?;
     check_extra_address(world, &holders)?;
     Ok(holders)
@@ -91,7 +92,7 @@ fn check_holder(world: &World, vip: usize) -> Result<Option<usize>, String> {
         let Some(daemon) = &machine.daemon else {
             continue;
         };
-        let reported = daemon.core.holder(vip_id(vip), world.local(index));
+        let reported = daemon.core.holders().of(vip_id(vip), world.local(index));
         let is_active = daemon.core.vips()[vip].state() == VipState::Active;
         if reported != holder.map(member) || is_active != (holder == Some(index)) {
             return Err(format!(
@@ -100,19 +101,26 @@ fn check_holder(world: &World, vip: usize) -> Result<Option<usize>, String> {
             ));
         }
     }
-    check_announced_takeovers(world, vip)?;
     Ok(holder)
 }
 
 /// No node tells operators that a takeover is about to happen.
-pub(crate) fn check_announced_takeovers(world: &World, vip: usize) -> Result<(), String> {
+pub(crate) fn check_announced_takeovers(world: &World) -> Result<(), String> {
+    let of_vip = |vip| {
+        candidates(world, vip)
+            .into_iter()
+            .map(move |(candidate, _)| (vip, candidate))
+    };
+    let all_candidates: Vec<_> = (0..world.common.vips).flat_map(of_vip).collect();
     for (index, machine) in running(world) {
-        for (candidate, _) in candidates(world, vip) {
-            let reason = machine.daemon.as_ref().and_then(|daemon| {
-                daemon
-                    .core
-                    .placement_reason(vip_id(vip), member(candidate), world.local(index))
-            });
+        let Some(daemon) = &machine.daemon else {
+            continue;
+        };
+        let observed = daemon.core.observe(world.local(index));
+        for &(vip, candidate) in &all_candidates {
+            let reason = observed
+                .vip(vip_id(vip))
+                .and_then(|vip| vip.candidate(member(candidate))?.reason);
             if let Some((reason, _)) = reason.filter(|(reason, _)| reason.is_transient()) {
                 return Err(format!(
                     "n{} announces a takeover by n{}: {reason:?}",

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::machine::{Common, Node};
 use crate::takeover::cluster_with;
-use crate::trace::Trace;
 use crate::world::World;
+use crate::world::machine::{Common, Node};
+use crate::world::trace::Trace;
 
 #[test]
 fn of_nodes_that_start_together_behind_a_firewall_only_one_holds_the_vip() {

@@ -1,4 +1,4 @@
-//! The table of gaps in `src/core/PROTOCOL.md`, and the time of P4. Each run ends with one more
+//! The table of gaps in `src/election/PROTOCOL.md`, and the time of P4. Each run ends with one more
 //! fault of the holder, in a cluster that has converged. Another node has to answer in time.
 
 use std::time::Duration;
@@ -7,11 +7,11 @@ use chinthe_core::ProbeMethod;
 use chinthe_core::timing::claim_duration;
 
 use crate::converged::candidates;
-use crate::faults::Fault;
-use crate::machine::Common;
-use crate::random::Random;
 use crate::takeover::STEP;
 use crate::world::World;
+use crate::world::faults::Fault;
+use crate::world::machine::Common;
+use crate::world::random::Random;
 
 /// What the table leaves out: the round trips, and the work of guard and kernel.
 const ROUND_TRIPS: Duration = Duration::from_millis(20);
@@ -204,7 +204,7 @@ fn time_for_loss(world: &World) -> Duration {
 
 #[test]
 fn the_protocol_states_the_limits_that_the_runs_check() {
-    let protocol = include_str!("../../src/core/PROTOCOL.md");
+    let protocol = include_str!("../../src/election/PROTOCOL.md");
     for (row, fault) in [
         (Row::Stop, "| hand-over, stop, crash of the daemon |"),
         (Row::Crash, "| hand-over, stop, crash of the daemon |"),

@@ -10,11 +10,12 @@ use chinthe_core::{
 };
 
 use crate::converged::{check_announced_takeovers, check_shares, converged};
-use crate::faults::Fault;
-use crate::kernel::Entry;
-use crate::machine::{Common, Node, SERVICE_ID, member, node_name, vip_id, vip_name};
-use crate::trace::Trace;
 use crate::world::World;
+use crate::world::faults::Fault;
+use crate::world::kernel::Entry;
+use crate::world::machine::{Common, Node, SERVICE_ID, member, node_name, vip_id, vip_name};
+use crate::world::trace::Trace;
+use chinthe_core::HealthInput;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const DRAIN: OverrideValue = OverrideValue::State(AdminState::Drain);
@@ -64,18 +65,13 @@ fn apply_override(
         milliseconds: world.wall_clock(0),
         writer: member(0),
     };
-    let entry = Override {
-        value,
-        stamp,
-        expires_unix_ms: None,
-        expires_at: None,
-    };
+    let entry = Override::new(value, stamp);
     for machine in machines {
         world.send_input_now(
             *machine,
             Input::Override {
                 target: target.clone(),
-                entry,
+                entry: entry.clone(),
             },
         );
     }
@@ -183,7 +179,7 @@ fn a_takeover_that_is_announced_and_does_not_happen_is_reported() {
         pin,
     );
     world.run_to(world.now + Duration::from_secs(1));
-    let result = check_announced_takeovers(&world, 0);
+    let result = check_announced_takeovers(&world);
     assert!(result.is_err_and(|error| error.contains("announces a takeover by n2")));
 }
 
@@ -294,11 +290,11 @@ fn a_holder_without_backends_and_a_missing_health_view_are_reported() {
     let verdicts = vec![Verdict::Up, Verdict::Up];
     world.send_input_now(
         2,
-        Input::HealthViews {
+        Input::Health(HealthInput::HealthViews {
             member: member(0),
             service: SERVICE_ID,
             verdicts,
-        },
+        }),
     );
     assert_not_converged(&world, "n3 lacks the verdict of n1 on backend 0");
 }

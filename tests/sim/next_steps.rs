@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use chinthe_core::{AdminState, Core, OverrideTarget, OverrideValue, Voters};
 
-use crate::faults::{Fault, OperatorCommand};
 use crate::gaps::Row;
-use crate::machine::{Common, Node, member, vip_id};
-use crate::random::Random;
 use crate::sweep::{from_environment, on_all_processors};
 use crate::takeover::cluster_of;
 use crate::world::World;
+use crate::world::faults::{Fault, OperatorCommand};
+use crate::world::machine::{Common, Node, member, vip_id};
+use crate::world::random::Random;
 
 const STEPS: usize = 5;
 const STEP: Duration = Duration::from_millis(20);
@@ -77,7 +77,12 @@ fn change_voters(world: &mut World, asked: usize, random: &mut Random) -> Result
         .all(|index| voters(world, *index).is_some_and(|list| list == present || list == new));
     // The driver refuses to remove the only eligible node.
     let keeps_candidate = listed.iter().any(|index| {
-        core(world, *index).is_some_and(|core| core.ineligibility(vip_id(0)).is_none())
+        core(world, *index).is_some_and(|core| {
+            core.vips()
+                .get(vip_id(0))
+                .and_then(chinthe_core::VipInstance::ineligibility)
+                .is_none()
+        })
     });
     if !is_one_change || !keeps_candidate || !has_holder(world) {
         return Ok(());

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use chinthe_core::guard::{GuardEvent, VipOrder};
 
-use crate::faults::{Fault, draw_stalls};
-use crate::machine::{Common, vip_id};
 use crate::takeover::{STEP, cluster_with, wait_about};
 use crate::world::World;
+use crate::world::faults::{Fault, draw_stalls};
+use crate::world::machine::{Common, vip_id};
 
 const LONGEST_STALL: Duration = Duration::from_millis(900);
 /// A grant has to outlast three stalls in a row: of the holder, of the voters, and of the holder.
@@ -240,7 +240,7 @@ fn a_dead_interval_delays_only_the_takeover_from_a_silent_machine() {
 fn a_node_whose_guard_is_starting_gets_a_vip_only_afterwards() {
     for seed in 0..40 {
         let mut world = cluster_with(2, seed, &Common::defaults(false));
-        let node = crate::machine::Node::plain(1);
+        let node = crate::world::machine::Node::plain(1);
         world.inject(&Fault::SlowKernel {
             machine: 1,
             delay: milliseconds(400),
@@ -401,11 +401,9 @@ fn a_holder_does_not_count_the_time_of_a_stall_as_time_without_neighbours() {
     });
     let has_neighbour = |world: &mut World| {
         let local = world.local(0);
-        let advertised = world
-            .daemon_mut(0)
-            .core
-            .own_vip_advertisement(vip_id(0), local);
-        advertised.is_some_and(|vip| vip.neighbour.is_some())
+        let observed = world.daemon_mut(0).core.observe(local);
+        let own = observed.vips[0].candidate(observed.node.id);
+        own.is_some_and(|own| own.advertised.neighbour.is_some())
     };
     while has_neighbour(&mut world) {
         assert!(world.now.since(begin) < Duration::from_secs(2));

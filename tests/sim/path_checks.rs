@@ -7,11 +7,12 @@ use chinthe_core::path_checks::{ClientActivity, Host, Way};
 use chinthe_core::{Input, ListenerState, Listeners, OverrideTarget, OverrideValue, PortId};
 
 use crate::converged::converged;
-use crate::faults::{Fault, OperatorCommand};
-use crate::machine::{Common, Listens, Node, PathFaults, member, vip_address, vip_name};
 use crate::takeover::{cluster_of, cluster_with};
-use crate::trace::Trace;
 use crate::world::World;
+use crate::world::faults::{Fault, OperatorCommand};
+use crate::world::machine::{Common, Listens, Node, PathFaults, member, vip_address, vip_name};
+use crate::world::trace::Trace;
+use chinthe_core::PathInput;
 
 const STEP: Duration = Duration::from_millis(50);
 
@@ -184,10 +185,10 @@ fn a_holder_with_a_full_accept_queue_keeps_the_vip() {
     let mut world = cluster_with(2, 1, &checked(false));
     world.send_input_now(
         0,
-        Input::Host(Host {
+        Input::Path(PathInput::Host(Host {
             listeners: Listeners([(([0; 4], 80).into(), ListenerState::Full)].into()),
             ..Host::default()
-        }),
+        })),
     );
     assert_eq!(
         run(
@@ -414,10 +415,10 @@ fn only_a_client_on_the_same_port_outweighs_a_failed_check() {
         let served = [PortId::new(service, (vip_address(0), port).into())].into();
         world.send_input_now(
             0,
-            Input::Clients(ClientActivity {
+            Input::Path(PathInput::Clients(ClientActivity {
                 served,
                 ..ClientActivity::default()
-            }),
+            })),
         );
         assert_eq!(
             run(

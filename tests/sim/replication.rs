@@ -14,10 +14,11 @@ use chinthe_privileged::forwarding::{
     ReplicationMessage,
 };
 
-use crate::faults::Fault;
-use crate::machine::{Common, Node, address};
-use crate::trace::Trace;
 use crate::world::World;
+use crate::world::faults::Fault;
+use crate::world::machine::{Common, Node, address};
+use crate::world::trace::Trace;
+use chinthe_core::NodeInput;
 
 /// A message between forwarders takes one step.
 const STEP: Duration = Duration::from_millis(2);
@@ -190,7 +191,7 @@ impl Cluster {
                 reported: None,
             }
         });
-        replica.set_peers(&daemon.core.replication_peers(local), || stream);
+        replica.set_peers(&daemon.core.members().replication_peers(local), || stream);
         replica.set_held_vips(
             &BTreeSet::from_iter(
                 daemon.core.vips()[0]
@@ -225,8 +226,11 @@ impl Cluster {
         let transfers = Some(replica.bulk_sync_state(now));
         if *reported != transfers {
             reported.clone_from(&transfers);
-            self.world
-                .send_input(node, incarnation, Input::Transfers(transfers));
+            self.world.send_input(
+                node,
+                incarnation,
+                Input::Node(NodeInput::Transfers(transfers)),
+            );
         }
     }
 
@@ -254,7 +258,7 @@ impl Cluster {
         self.world.machines[node]
             .daemon
             .as_ref()
-            .is_some_and(|daemon| daemon.core.is_ready())
+            .is_some_and(|daemon| daemon.core.node().is_ready)
     }
 }
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 use chinthe_core::{AdminState, Input, Override, OverrideStamp, OverrideTarget, OverrideValue};
 
 use crate::converged::converged;
-use crate::faults::Fault;
-use crate::kernel::Entry;
-use crate::machine::{Common, mac, member, node_name};
 use crate::takeover::cluster_with;
 use crate::world::World;
+use crate::world::faults::Fault;
+use crate::world::kernel::Entry;
+use crate::world::machine::{Common, mac, member, node_name};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -97,12 +97,7 @@ fn set_state(world: &mut World, node: usize, state: AdminState, number: u64) {
         milliseconds: number,
         writer: member(0),
     };
-    let entry = Override {
-        value: OverrideValue::State(state),
-        stamp,
-        expires_at: None,
-        expires_unix_ms: None,
-    };
+    let entry = Override::new(OverrideValue::State(state), stamp);
     for index in 0..world.machines.len() {
         world.send_input_now(
             index,
@@ -110,7 +105,7 @@ fn set_state(world: &mut World, node: usize, state: AdminState, number: u64) {
                 target: OverrideTarget::Node {
                     node: node_name(node),
                 },
-                entry,
+                entry: entry.clone(),
             },
         );
     }
@@ -238,6 +233,31 @@ fn a_node_that_the_holder_does_not_receive_keeps_its_connections_and_loses_its_s
         watch(&mut world, &[0, 2], SECOND * 5);
         assert_eq!(follow(&world, 0, 0, 1), Fate::Reset);
     }
+}
+
+#[test]
+fn a_former_holder_keeps_its_connections_until_it_is_drained_for_5_minutes_also_through_upgrades() {
+    let minute = SECOND * 60;
+    let common = Common {
+        drain_time: minute * 60,
+        ..Common::defaults(false)
+    };
+    let mut world = cluster_with(2, 1, &common);
+    let is_delivered_after = |world: &mut World, time| {
+        world.run_to(world.now + time);
+        assert_eq!(converged(world), Ok(vec![Some(0)]));
+        follow(world, 0, 0, 1) == Fate::Delivered
+    };
+    set_state(&mut world, 0, AdminState::Drain, 1);
+    world.run_to(world.now + SECOND);
+    set_state(&mut world, 0, AdminState::Ready, 2);
+    assert!(is_delivered_after(&mut world, minute * 6));
+    set_state(&mut world, 1, AdminState::Drain, 3);
+    assert!(is_delivered_after(&mut world, minute * 3));
+    world.inject(&Fault::Upgrade(1));
+    assert!(is_delivered_after(&mut world, SECOND * 119));
+    assert!(!is_delivered_after(&mut world, SECOND * 3));
+    assert_eq!(world.invariants.violations, []);
 }
 
 #[test]

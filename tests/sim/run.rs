@@ -8,12 +8,12 @@ use std::time::Duration;
 use chinthe_core::{Placement, ProbeMethod};
 
 use crate::converged::{converged, has_one_sided_loss_of_backends, may_be_backed_off};
-use crate::faults::{CLOCK_DIFFERENCE, Fault, Faults};
 use crate::gaps::check_gap;
-use crate::machine::{Common, Listens, Node};
-use crate::random::Random;
-use crate::trace::Trace;
 use crate::world::World;
+use crate::world::faults::{CLOCK_DIFFERENCE, Fault, Faults};
+use crate::world::machine::{Common, Listens, Node};
+use crate::world::random::Random;
+use crate::world::trace::Trace;
 
 /// The kind of the VIPs in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

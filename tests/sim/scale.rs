@@ -1,17 +1,18 @@
 //! Clusters of up to 64 nodes: what a takeover costs, and how a cluster starts.
 //!
-//! `cargo sim scale -- --nocapture` prints the table of tests/README.md.
+//! `cargo sim scale -- --nocapture` prints the messages per node.
 
 use std::time::Duration;
 
 use chinthe_core::Input;
 
 use crate::converged::converged;
-use crate::faults::{Fault, draw_stalls};
-use crate::machine::{Common, Node, SERVICE_ID};
 use crate::takeover::{STEP, cluster_with};
-use crate::trace::Trace;
+use crate::world::faults::{Fault, draw_stalls};
+use crate::world::machine::{Common, Node, SERVICE_ID};
+use crate::world::trace::Trace;
 use crate::world::{Traffic, World};
+use chinthe_core::HealthInput;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -163,9 +164,11 @@ fn start_on_busy_machines(nodes: usize, majority: bool, seed: u64) -> Vec<usize>
         listen_times.push(begin + world.random.between(at + STEP, SECOND * 2));
     }
     faults.sort_by_key(|(at, _)| *at);
-    let listening = |listening| Input::Listening {
-        service: SERVICE_ID,
-        listening,
+    let listening = |listening| {
+        Input::Health(HealthInput::Listening {
+            service: SERVICE_ID,
+            listening,
+        })
     };
     let mut faults = faults.into_iter().peekable();
     let mut holders = Vec::new();
@@ -246,10 +249,10 @@ fn a_node_that_restarts_waits_for_no_better_one_that_has_long_been_unable_to_hol
     );
     world.send_input_now(
         0,
-        Input::Listening {
+        Input::Health(HealthInput::Listening {
             service: SERVICE_ID,
             listening: false,
-        },
+        }),
     );
     world.run_to(world.now + SECOND);
     world.inject_for(&Fault::Terminate(1), SECOND);

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use chinthe_core::{AdminState, OverrideTarget, OverrideValue, ProbeMethod, Quorum};
 
-use crate::faults::{Fault, OperatorCommand};
-use crate::machine::{Common, Node, list, member, node_name, vip_name};
 use crate::ring::{Fate, follow};
-use crate::steps::{Effect, Place, Trigger};
 use crate::takeover::cluster_of;
-use crate::trace::Trace;
+use crate::world::faults::{Fault, OperatorCommand};
+use crate::world::machine::{Common, Node, list, member, node_name, vip_name};
+use crate::world::steps::{Effect, Place, Trigger};
+use crate::world::trace::Trace;
 use crate::world::{CLIENTS, World};
 
 #[test]

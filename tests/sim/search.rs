@@ -12,13 +12,13 @@ use std::time::Duration;
 use chinthe_core::timing::claim_duration;
 
 use crate::converged::converged;
-use crate::faults::Fault;
-use crate::machine::{Common, Node};
-use crate::steps::{Effect, Place, Step, Trigger};
-use crate::sweep::on_all_processors;
+use crate::sweep::{from_environment, on_all_processors};
 use crate::takeover::cluster_with;
-use crate::trace::Trace;
 use crate::world::World;
+use crate::world::faults::Fault;
+use crate::world::machine::{Common, Node};
+use crate::world::steps::{Effect, Place, Step, Trigger};
+use crate::world::trace::Trace;
 
 /// Longer than the silence of a holder, and shorter than the first half of a claim.
 const SHORT_PAUSE: Duration = Duration::from_millis(170);
@@ -184,20 +184,20 @@ fn one_fault_at_any_step_breaks_no_promise() {
 #[test]
 #[ignore = "it takes minutes: tests/run --search"]
 fn two_faults_at_any_steps_break_no_promise() {
+    let stride = from_environment("SIM_SEARCH_STRIDE").unwrap_or(1) as usize;
     search_all("two faults", |&(situation, nodes, majority)| {
         let start = begin(situation, nodes, majority);
         let steps = run(&start, &[]).expect("there is no fault");
-        let results = on_all_processors(
-            &without_repetitions(placements(&steps, 0), &steps),
-            |first| {
-                let steps = run(&start, &[*first]).unwrap_or_default();
-                let seconds = without_repetitions(placements(&steps, first.0 + 1), &steps);
-                seconds
-                    .into_iter()
-                    .map(|second| run(&start, &[*first, second]).map(drop))
-                    .collect::<Vec<_>>()
-            },
-        );
+        let firsts = without_repetitions(placements(&steps, 0), &steps);
+        let firsts: Vec<_> = firsts.into_iter().step_by(stride).collect();
+        let results = on_all_processors(&firsts, |first| {
+            let steps = run(&start, &[*first]).unwrap_or_default();
+            let seconds = without_repetitions(placements(&steps, first.0 + 1), &steps);
+            seconds
+                .into_iter()
+                .map(|second| run(&start, &[*first, second]).map(drop))
+                .collect::<Vec<_>>()
+        });
         results.into_iter().flatten().collect()
     });
 }

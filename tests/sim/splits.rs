@@ -5,9 +5,9 @@ use std::time::Duration;
 use chinthe_core::{OverrideTarget, OverrideValue};
 
 use crate::converged::converged;
-use crate::faults::{Fault, OperatorCommand};
-use crate::machine::{Common, Node, member, vip_name};
-use crate::trace::Trace;
+use crate::world::faults::{Fault, OperatorCommand};
+use crate::world::machine::{Common, Node, member, vip_name};
+use crate::world::trace::Trace;
 use crate::world::{CLIENTS, World};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -6,11 +6,11 @@ use std::time::Duration;
 use chinthe_core::guard::GuardedVip;
 use chinthe_core::{Time, VipState};
 
-use crate::faults::Fault;
-use crate::kernel::Entry;
-use crate::machine::{Common, member, vip_index};
 use crate::takeover::cluster_with;
 use crate::world::World;
+use crate::world::faults::Fault;
+use crate::world::kernel::Entry;
+use crate::world::machine::{Common, member, vip_index};
 
 /// How long a guard that works may lag behind its daemon.
 const LAG: Duration = Duration::from_millis(1500);
@@ -66,13 +66,13 @@ impl World {
         let machine = &self.machines[index];
         let daemon = machine.daemon.as_ref().filter(|_| machine.daemon_runs())?;
         let id = guarded.config.id;
-        let vip = daemon.core.vip(id)?;
+        let vip = daemon.core.vips().get(id)?;
         let address = vip_index(id);
         let kernel = &machine.kernel;
         let is_active = vip.state() == VipState::Active;
         let is_settled = is_active && !vip.place_in_packet_passing_ring().is_in_doubt;
         let has_share = !is_active && vip.serving_nodes().contains(&member(index));
-        let has_moved = !is_active && daemon.core.holder(id, self.local(index)).is_some();
+        let has_moved = !is_active && daemon.core.holders().of(id, self.local(index)).is_some();
         if guarded.has_hold() != is_active {
             Some(Difference::Hold)
         } else if guarded.is_hidden != vip.has_addresses_hidden_from_arp()

@@ -17,7 +17,7 @@ use strum::VariantArray;
 use chinthe_core::Cause;
 
 use crate::run::{Outcome, Vips, moves_by_loss, run};
-use crate::trace::Trace;
+use crate::world::trace::Trace;
 
 const SEEDS: u64 = 1000;
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use chinthe_core::Time;
 
 use crate::converged::converged;
-use crate::faults::Fault;
-use crate::machine::{Common, Machine, Node};
-use crate::trace::Trace;
 use crate::world::World;
+use crate::world::faults::Fault;
+use crate::world::machine::{Common, Machine, Node};
+use crate::world::trace::Trace;
 
 pub(crate) const STEP: Duration = Duration::from_millis(1);
 

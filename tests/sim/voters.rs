@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use chinthe_core::{AdminState, Core, OverrideTarget, OverrideValue};
 
-use crate::faults::{Fault, OperatorCommand};
-use crate::machine::{Common, member, node_name, vip_name};
 use crate::takeover::{HAND_OVER, STEP, cluster_with};
 use crate::world::World;
+use crate::world::faults::{Fault, OperatorCommand};
+use crate::world::machine::{Common, member, node_name, vip_name};
 
 /// Three nodes with a majority. The first one holds the VIP.
 fn cluster(seed: u64) -> World {
@@ -56,7 +56,7 @@ fn a_restart_of_all_nodes_leaves_no_gap_if_each_one_is_ready_before_the_next_one
             world.inject(&Fault::Start(index));
             run_without_gap(&mut world, |world| {
                 core(world, index)
-                    .is_some_and(|core| core.is_ready() && !core.is_in_voting_delay_after_start())
+                    .is_some_and(|core| core.node().is_ready && !core.node().is_in_voting_delay)
             });
         }
     }
@@ -72,8 +72,7 @@ fn cluster_with_new_voter() -> World {
     run_without_gap(&mut world, |world| world.now >= stop_at);
     stop(&mut world, 2);
     assert!(
-        core(&world, 1)
-            .is_some_and(|core| core.is_ready() && core.is_in_voting_delay_after_start())
+        core(&world, 1).is_some_and(|core| core.node().is_ready && core.node().is_in_voting_delay)
     );
     world
 }

@@ -23,8 +23,11 @@ spec:
         - { name: config, mountPath: /etc/chinthe, readOnly: true }
         # The socket for `chinthe status` on the machine.
         - { name: socket, mountPath: /run/chinthe }
+        - { name: state, mountPath: /var/lib/chinthe }
   volumes:
     - name: config
       hostPath: { path: /etc/chinthe, type: Directory }
     - name: socket
       hostPath: { path: /run/chinthe, type: DirectoryOrCreate }
+    - name: state
+      hostPath: { path: /var/lib/chinthe, type: DirectoryOrCreate }

@@ -54,10 +54,10 @@ fn values(kind: Kind, path: &str) -> Value {
         }
         Kind::Duration(_, most) => {
             let never = if most == NEVER { "|never" } else { "" };
-            json!({ "type": "string", "pattern": format!("^([0-9]+(us|ms|s|m|h){never})$") })
+            json!({ "type": "string", "pattern": format!("^([0-9]+([.][0-9]+)?(us|ms|s|m|h){never})$") })
         }
         Kind::OrOff(other) => json!({ "anyOf": [values(*other, path), { "const": "off" }] }),
-        Kind::Word(words, _) => json!({ "type": "string", "enum": words }),
+        Kind::Word(words) => json!({ "type": "string", "enum": words }),
         Kind::List(item) => json!({ "type": "array", "items": values(*item, path) }),
         Kind::NonEmpty(item) => {
             json!({ "type": "array", "items": values(*item, path), "minItems": 1 })
@@ -70,6 +70,7 @@ fn values(kind: Kind, path: &str) -> Value {
         }
         Kind::Name
         | Kind::Interface
+        | Kind::ServerName
         | Kind::Text
         | Kind::Path
         | Kind::PathOrNone

@@ -104,10 +104,11 @@ impl From<Failure> for ErrorReport {
 
 impl FromIterator<Failure> for ErrorReport {
     fn from_iter<I: IntoIterator<Item = Failure>>(failures: I) -> Self {
-        failures
-            .into_iter()
-            .map(Self::from)
-            .reduce(|first, next| first.followed_by(&next))
-            .unwrap_or_default()
+        let mut reports = failures.into_iter().map(Self::from);
+        let mut all = reports.next().unwrap_or_default();
+        for next in reports {
+            all.lines.extend(["\n", &next.lines]);
+        }
+        all
     }
 }

@@ -1,7 +1,9 @@
 //! Errors for operators, each with a hint, and the mistakes of a file with their positions.
 
+mod characters;
 mod failure;
 mod report;
 
+pub use self::characters::{Invisible, is_control, printable, printable_lines};
 pub use self::failure::*;
 pub use self::report::*;

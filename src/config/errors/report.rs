@@ -1,12 +1,17 @@
 //! Mistakes and warnings about a configuration file, with line, column and hint.
 
-use std::fmt::{self, Display, Write as _};
+use std::collections::BTreeSet;
+use std::fmt::{self, Display};
 use std::ops::Range;
 
+use super::characters::{Invisible, escape, is_control, printable};
 use super::failure::{ErrorReport, Failure};
 
 /// The longest quote of the file's text in a message, in characters.
 const LONGEST_QUOTE: usize = 60;
+
+/// The search ends after this many mistakes, so that a wrong file can't use up the memory.
+const MOST_MISTAKES: usize = 50_000;
 
 /// One mistake in a file, or a warning.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -116,7 +121,7 @@ pub(crate) struct Findings<'t> {
     /// The offset of each line's start, for a binary search.
     lines: Vec<usize>,
     problems: Vec<(usize, MistakeKind, Problem)>,
-    lints: Vec<Lint>,
+    lints: Vec<(usize, Lint)>,
     /// After this offset only syntax errors are reliable.
     lost_at: usize,
 }
@@ -156,8 +161,8 @@ impl<'t> Findings<'t> {
         self.add(
             MistakeKind::Value,
             span,
-            message.to_string(),
-            Some(hint.to_string()),
+            &message.to_string(),
+            Some(&hint.to_string()),
         );
     }
 
@@ -171,8 +176,8 @@ impl<'t> Findings<'t> {
         self.add(
             MistakeKind::Absence,
             span,
-            message.to_string(),
-            Some(hint.to_string()),
+            &message.to_string(),
+            Some(&hint.to_string()),
         );
     }
 
@@ -183,13 +188,8 @@ impl<'t> Findings<'t> {
 
     /// Records a warning at `span`.
     pub(crate) fn lint(&mut self, span: &Range<usize>, message: impl Display, hint: impl Display) {
-        let (line, column) = self.position(span.start);
-        self.lints.push(Lint {
-            line,
-            column,
-            message: message.to_string(),
-            hint: Some(hint.to_string()),
-        });
+        let lint = self.without_column(span, &message.to_string(), Some(&hint.to_string()));
+        self.lints.push((span.start, lint));
     }
 
     /// Whether there is any mistake.
@@ -197,30 +197,42 @@ impl<'t> Findings<'t> {
         !self.problems.is_empty()
     }
 
+    /// Whether further mistakes are ignored.
+    pub(crate) fn is_full(&self) -> bool {
+        self.problems.len() >= MOST_MISTAKES
+    }
+
+    /// The file's text at `span`.
+    pub(crate) fn text(&self, span: &Range<usize>) -> &'t str {
+        self.text.get(span.clone()).unwrap_or_default()
+    }
+
     /// The line that holds `offset`, counted from 1.
     pub(crate) fn line(&self, offset: usize) -> usize {
         self.lines.partition_point(|&start| start <= offset)
     }
 
-    /// The text of the line that holds `offset`.
-    pub(crate) fn line_text(&self, offset: usize) -> &'t str {
-        let line = self.line(offset);
-        self.text[self.lines[line - 1]..]
-            .lines()
-            .next()
-            .unwrap_or("")
+    /// The text of the line that holds `offset`, without a comment after that place.
+    pub(crate) fn code_around(&self, offset: usize) -> &'t str {
+        let start = self.lines[self.line(offset) - 1];
+        let line = self.text[start..].lines().next().unwrap_or_default();
+        let mut comments = line.match_indices('#').map(|(at, _)| at);
+        &line[..comments
+            .find(|at| start + at >= offset)
+            .unwrap_or(line.len())]
     }
 
     /// Returns the warnings, or all mistakes in the file's order. Mistakes that a syntax error may
     /// have caused are left out.
     pub(crate) fn finish(mut self, file: &str) -> Result<Vec<Lint>, Problems> {
-        self.lints.sort();
-        self.lints.dedup();
         if self.problems.is_empty() {
-            return Ok(self.lints);
+            let mut lints = std::mem::take(&mut self.lints);
+            lints.sort();
+            lints.dedup();
+            return Ok(self.with_columns(lints));
         }
-        // Syntax errors were recorded first, in the file's order.
-        let broken: Vec<usize> = self
+        let is_full = self.is_full();
+        let broken: BTreeSet<usize> = self
             .problems
             .iter()
             .filter(|p| p.1 == MistakeKind::Syntax)
@@ -229,9 +241,7 @@ impl<'t> Findings<'t> {
         if !broken.is_empty() {
             self.problems.retain(|(start, kind, problem)| match kind {
                 MistakeKind::Syntax => true,
-                MistakeKind::Value => {
-                    *start < self.lost_at && broken.binary_search(&problem.line).is_err()
-                }
+                MistakeKind::Value => *start < self.lost_at && !broken.contains(&problem.line),
                 MistakeKind::Absence => false,
             });
         }
@@ -239,11 +249,15 @@ impl<'t> Findings<'t> {
         self.problems
             .sort_by_key(|(start, kind, _)| (*start, *kind));
         self.problems.dedup();
-        let list = self
-            .problems
-            .into_iter()
-            .map(|(_, _, problem)| problem)
-            .collect();
+        let problems = self.problems.drain(..);
+        let problems = problems.map(|(start, _, problem)| (start, problem));
+        let problems = problems.collect();
+        let mut list = self.with_columns(problems);
+        if is_full {
+            let message = format!("the search has stopped after {MOST_MISTAKES} mistakes");
+            let hint = "check that this is the right file";
+            list.extend(Problems::one(file, self.lines.len(), 1, &message, hint).list);
+        }
         Err(Problems {
             file: file.to_owned(),
             list,
@@ -255,50 +269,51 @@ impl<'t> Findings<'t> {
         &mut self,
         kind: MistakeKind,
         span: &Range<usize>,
-        message: String,
-        hint: Option<String>,
+        message: &str,
+        hint: Option<&str>,
     ) {
-        let (line, column) = self.position(span.start);
-        self.problems.push((
-            span.start,
-            kind,
-            Problem {
-                line,
-                column,
-                message,
-                hint,
-            },
-        ));
+        if !self.is_full() {
+            let problem = self.without_column(span, message, hint);
+            self.problems.push((span.start, kind, problem));
+        }
     }
 
-    fn position(&self, offset: usize) -> (usize, usize) {
-        let offset = offset.min(self.text.len());
-        let line = self.line(offset);
-        let start = self.lines[line - 1];
-        let column = self
-            .text
-            .get(start..offset)
-            .map_or(offset - start, |before| before.chars().count());
-        (line, column + 1)
+    fn without_column(&self, span: &Range<usize>, message: &str, hint: Option<&str>) -> Problem {
+        Problem {
+            line: self.line(span.start),
+            column: 0,
+            message: printable(message),
+            hint: hint.map(printable),
+        }
+    }
+
+    /// Counts the columns in one pass, because one line can have thousands of mistakes. `problems`
+    /// are sorted by their offsets.
+    fn with_columns(&self, problems: Vec<(usize, Problem)>) -> Vec<Problem> {
+        let mut counted = 0;
+        let mut column = 1;
+        let add_column = |(offset, problem): (usize, Problem)| {
+            let start = self.lines[problem.line - 1];
+            if counted < start {
+                (counted, column) = (start, 1);
+            }
+            if let Some(between) = self.text.get(counted..offset) {
+                column += between.chars().count();
+                counted = offset;
+            }
+            Problem { column, ..problem }
+        };
+        problems.into_iter().map(add_column).collect()
     }
 }
 
-/// Quotes the file's text in a message: in backquotes, shortened, without control characters.
+/// Quotes the file's text in a message: in backquotes, shortened, and with invisible characters as
+/// escapes.
 pub(crate) fn shown(text: &str) -> String {
-    let mut out = String::from("`");
-    for (count, c) in text.chars().enumerate() {
-        if count == LONGEST_QUOTE {
-            out.push('…');
-            break;
-        }
-        if c.is_control() {
-            write!(out, "{}", c.escape_debug()).expect("writing to a String doesn't fail");
-        } else {
-            out.push(c);
-        }
-    }
-    out.push('`');
-    out
+    let start: String = text.chars().take(LONGEST_QUOTE).collect();
+    let more = if start.len() < text.len() { "…" } else { "" };
+    let start = escape(&start, |c| is_control(c) || Invisible::new(c).is_some());
+    format!("`{start}{more}`")
 }
 
 /// The most similar word in `known`, if one is similar enough.

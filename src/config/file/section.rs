@@ -8,7 +8,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::values::{Scalar, parse_scalar};
-use crate::model::{Destination, Endpoint, PerNode, Ports, VipAddress, Word};
+use crate::model::{Destination, Endpoint, PerNode, Ports, VipAddress, Word, canonical_network};
 use crate::options::{Key, Setting, Table, Tables};
 
 /// A value with its position in the text, in bytes.
@@ -44,11 +44,6 @@ impl Section {
     /// The value of `key`, from the file or by default. A wrong value counts as missing.
     pub(crate) fn get<T: FromValue>(&self, key: Key<T>) -> T {
         T::from_value(self.value(key.setting), key.setting)
-    }
-
-    /// Whether `key` has its default value, also if the file sets it.
-    pub(crate) fn is_default<T: FromValue + PartialEq>(&self, key: Key<T>) -> bool {
-        self.get(key) == T::from_value(None, key.setting)
     }
 
     /// The single value of `key` with its position, unless it is missing or wrong.
@@ -259,7 +254,7 @@ from_scalar! {
     Scalar::Time(duration) => Some(*duration), for Duration;
     Scalar::Ip(ip) => Some(*ip), for IpAddr;
     Scalar::Vip(address) => Some(*address), for VipAddress;
-    Scalar::Network(network) => Some(*network), for IpNet;
+    Scalar::Network(network) => Some(canonical_network(*network)), for IpNet;
     Scalar::Destination(to) => Some(*to), for Destination;
     Scalar::Socket(address) => *address, for SocketAddr;
     Scalar::Ports(ports) => Some(*ports), for Ports;
@@ -307,7 +302,7 @@ mod tests {
             let has_shape = |name| std::any::type_name::<T>().contains(name) == (name == shape);
             let values = match kind {
                 Kind::Integer(least, most) => vec![Scalar::Whole(least), Scalar::Whole(most)],
-                Kind::Word(words, _) => words
+                Kind::Word(words) => words
                     .iter()
                     .map(|word| Scalar::Text((*word).into()))
                     .collect(),

@@ -64,6 +64,7 @@ pub(crate) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Failure>
     match kind {
         Kind::Name => name(text(kind, value)?).map(Scalar::Text),
         Kind::Interface => interface(text(kind, value)?).map(Scalar::Text),
+        Kind::ServerName => server_name(text(kind, value)?).map(Scalar::Text),
         Kind::Text | Kind::Path => filled(text(kind, value)?).map(Scalar::Text),
         Kind::PathOrNone => plain(text(kind, value)?).map(Scalar::Text),
         Kind::Flag => value
@@ -90,7 +91,7 @@ pub(crate) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Failure>
         },
         Kind::Syslog => syslog(text(kind, value)?).map(|at| Scalar::Socket(Some(at))),
         Kind::Endpoint(port) => endpoint(text(kind, value)?, port).map(Scalar::Endpoint),
-        Kind::Word(words, later) => word(text(kind, value)?, words, later).map(Scalar::Text),
+        Kind::Word(words) => word(text(kind, value)?, words).map(Scalar::Text),
         Kind::Table
         | Kind::Tables
         | Kind::Inline
@@ -114,24 +115,7 @@ pub(crate) fn wrong_type(kind: Kind, value: &DeValue<'_>) -> Failure {
         DeValue::Array(_) => "a list",
         DeValue::Table(_) => "a table",
     };
-    let hint = match (kind, value) {
-        (Kind::Duration(..), DeValue::Integer(number)) => Some(format!(
-            "add the unit, in quotes: \"{0}s\" or \"{0}ms\"",
-            number.as_str()
-        )),
-        (Kind::Integer(..) | Kind::Flag, DeValue::String(_)) => {
-            Some("write it without quotes".to_owned())
-        }
-        (Kind::List(_) | Kind::NonEmpty(_), DeValue::String(text)) => Some(format!(
-            "put it in brackets: [{:?}]",
-            text.chars().take(60).collect::<String>()
-        )),
-        _ => None,
-    };
-    Failure {
-        message: format!("expected {}, found {found}", expects(kind)),
-        hint,
-    }
+    Failure::without_hint(format!("expected {}, found {found}", expects(kind)))
 }
 
 /// The accepted values of a kind, for messages and the reference.
@@ -141,6 +125,7 @@ pub(crate) fn expects(kind: Kind) -> String {
         Kind::Tables | Kind::Rows => "a list of tables".into(),
         Kind::Name => "a name in quotes".into(),
         Kind::Interface => "the name of an interface in quotes".into(),
+        Kind::ServerName => "a host name in quotes".into(),
         Kind::Text => "text in quotes".into(),
         Kind::Path | Kind::PathOrNone => "a path in quotes".into(),
         Kind::Flag => "true or false".into(),
@@ -159,8 +144,8 @@ pub(crate) fn expects(kind: Kind) -> String {
         Kind::Listen | Kind::ListenOrNone => "an address with its port in quotes".into(),
         Kind::Syslog => "\"udp://ADDRESS\"".into(),
         Kind::Endpoint(_) => "a host in quotes".into(),
-        Kind::Word([word], _) => format!("\"{word}\""),
-        Kind::Word(words, _) => format!("one of {}", quoted(words)),
+        Kind::Word([word]) => format!("\"{word}\""),
+        Kind::Word(words) => format!("one of {}", quoted(words)),
         Kind::List(_) | Kind::NonEmpty(_) => "a list in brackets".into(),
         Kind::PerNode(inner) => format!("{}, or a table with a value per node", expects(*inner)),
         Kind::ByNode(_) => "a table with a value per node".into(),
@@ -268,6 +253,27 @@ fn interface(text: &str) -> Result<String, Failure> {
     Ok(text.to_owned())
 }
 
+/// Returns the name in lower case, and without a final dot.
+fn server_name(text: &str) -> Result<String, Failure> {
+    let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
+    let host = name.strip_prefix("*.").unwrap_or(&name);
+    let is_label = |label: &str| {
+        let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+        (1..=LONGEST_NAME).contains(&label.len()) && label.chars().all(allowed)
+    };
+    let hint = if host.parse::<IpAddr>().is_ok() || host == "*" {
+        "the service without `server_names` gets the clients that send no known name"
+    } else if !host.is_ascii() {
+        "write an international name as clients send it, with `xn--`"
+    } else if host.len() > LONGEST_HOST || !host.split('.').all(is_label) {
+        "write a host name without a port, such as \"git.example.org\"; `*.` may stand only at its beginning"
+    } else {
+        return Ok(name);
+    };
+    let message = format!("{} is not a valid server name", shown(text));
+    Err(Failure::new(message, hint))
+}
+
 fn filled(text: &str) -> Result<String, Failure> {
     if text.trim().is_empty() {
         Err(Failure::without_hint("must not be empty"))
@@ -304,12 +310,13 @@ fn duration_within(written: &str, least: Duration, most: Duration) -> Result<Dur
         return Ok(NEVER);
     }
     let units = "write a number with us, ms, s, m or h: \"100ms\", \"2s\"";
-    let digits = written.trim_end_matches(|c: char| !c.is_ascii_digit());
+    let number = written.trim_end_matches(|c: char| !c.is_ascii_digit());
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     let bad = || Failure::new(format!("{} is not a duration", shown(written)), units);
-    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
+    if !is_number(whole) || !is_number(fraction) {
         return Err(bad());
     }
-    let scale = match &written[digits.len()..] {
+    let scale: u64 = match &written[number.len()..] {
         "us" => 1,
         "ms" => 1_000,
         "s" => 1_000_000,
@@ -323,10 +330,13 @@ fn duration_within(written: &str, least: Duration, most: Duration) -> Result<Dur
         }
         _ => return Err(bad()),
     };
-    let found = digits
+    // Parts of a microsecond are dropped.
+    let digits = fraction.bytes().rev().map(|digit| u64::from(digit - b'0'));
+    let part = digits.fold(0, |part, digit| (part + digit * scale) / 10);
+    let found = whole
         .parse::<u64>()
         .ok()
-        .and_then(|n| n.checked_mul(scale))
+        .and_then(|n| n.checked_mul(scale)?.checked_add(part))
         .map(Duration::from_micros);
     let range = || format!("use {} to {}", duration_text(least), duration_text(most));
     match found {
@@ -340,6 +350,10 @@ fn duration_within(written: &str, least: Duration, most: Duration) -> Result<Dur
             range(),
         )),
     }
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit())
 }
 
 fn address(text: &str) -> Result<IpAddr, Failure> {
@@ -449,6 +463,13 @@ fn why_no_vip(ip: IpAddr, prefix: Option<u8>) -> Option<&'static str> {
 }
 
 fn endpoint(text: &str, default: Option<u16>) -> Result<Endpoint, Failure> {
+    let hint = match default {
+        Some(_) => "write it like 192.168.56.21, 192.168.56.21:7780 or ha1.example.net",
+        None => "write it like 192.168.56.11:80, [2001:db8::11]:80 or web1.example.net:80",
+    };
+    if text.contains("://") {
+        return Err(without_port(text, hint));
+    }
     // The last colon of an IPv6 address without brackets doesn't separate a port.
     if let (Ok(ip), Some(port)) = (text.parse::<Ipv6Addr>(), default) {
         return Ok(Endpoint::Address(SocketAddr::new(ip.into(), port)));
@@ -459,13 +480,7 @@ fn endpoint(text: &str, default: Option<u16>) -> Result<Endpoint, Failure> {
         (None, None) if text.starts_with('_') && is_host_name(text) => {
             return Ok(Endpoint::Service(text.to_owned()));
         }
-        (None, None) => {
-            let hint = format!(
-                "add the port: \"{}:80\"",
-                text.chars().take(60).collect::<String>()
-            );
-            return Err(Failure::new(format!("{} has no port", shown(text)), hint));
-        }
+        (None, None) => return Err(without_port(text, hint)),
     };
     if let Ok(ip) = bare(host).parse::<IpAddr>()
         && (ip.is_ipv4() || host.starts_with('['))
@@ -482,14 +497,27 @@ fn endpoint(text: &str, default: Option<u16>) -> Result<Endpoint, Failure> {
     if is_host_name(host) {
         return Ok(Endpoint::Name(host.to_owned(), port));
     }
-    let hint = match default {
-        Some(_) => "write it like 192.168.56.21, 192.168.56.21:7780 or ha1.example.net",
-        None => "write it like 192.168.56.11:80, [2001:db8::11]:80 or web1.example.net:80",
-    };
     Err(Failure::new(
         format!("{} is neither an address nor a host name", shown(text)),
         hint,
     ))
+}
+
+/// Says why `text` can't be split into a host and a port.
+fn without_port(text: &str, hint: &str) -> Failure {
+    let is_ipv6 = |text: &str| text.parse::<Ipv6Addr>().is_ok();
+    let reason = if text.contains("://") {
+        "is a URL"
+    } else if is_number(text) {
+        "has no address"
+    } else if is_ipv6(text) || text.rsplit_once(':').is_some_and(|(ip, _)| is_ipv6(ip)) {
+        "has an IPv6 address without brackets"
+    } else if bare(text).parse::<IpAddr>().is_ok() || is_host_name(text) {
+        "has no port"
+    } else {
+        "is not an address with a port"
+    };
+    Failure::new(format!("{} {reason}", shown(text)), hint)
 }
 
 /// `udp://` with an address. The default port is that of RFC 5426 section 3.3.
@@ -522,7 +550,7 @@ fn port(whole: &str, text: &str) -> Result<u16, Failure> {
             "use a port from 1 to 65535",
         )),
         // `parse` also accepts a plus sign.
-        Ok(port) if text.bytes().all(|b| b.is_ascii_digit()) => Ok(port),
+        Ok(port) if is_number(text) => Ok(port),
         _ => Err(Failure::new(
             format!("{} is not a port in {}", shown(text), shown(whole)),
             "use a port from 1 to 65535",
@@ -549,20 +577,13 @@ fn is_host_name(host: &str) -> bool {
     host.len() <= LONGEST_HOST && !numeric && host.split('.').all(label)
 }
 
-fn word(text: &str, words: &[&str], later: &[&str]) -> Result<String, Failure> {
+fn word(text: &str, words: &[&str]) -> Result<String, Failure> {
     if words.contains(&text) {
         return Ok(text.to_owned());
     }
-    let known = format!("use {}", quoted(words));
-    if later.contains(&text) {
-        return Err(Failure::new(
-            format!("{} is not available in this version", shown(text)),
-            known,
-        ));
-    }
     let hint = match did_you_mean(text, words.iter().copied()) {
         Some(word) => format!("did you mean \"{word}\"?"),
-        None => known,
+        None => format!("use {}", quoted(words)),
     };
     Err(Failure::new(
         format!("{} is not an accepted value", shown(text)),
@@ -579,6 +600,17 @@ fn quoted(words: &[&str]) -> String {
 }
 
 fn ports(text: &str) -> Result<Ports, Failure> {
+    // A port alone stands for all IPv4 addresses, as in nginx.
+    let listen = |first: &str| {
+        if is_number(first) {
+            Ok(SocketAddr::new(
+                Ipv4Addr::UNSPECIFIED.into(),
+                port(text, first)?,
+            ))
+        } else {
+            listen(first)
+        }
+    };
     let range = text
         .rsplit_once('-')
         .and_then(|(first, last)| Some((listen(first).ok()?, last)));
@@ -600,8 +632,8 @@ fn ports(text: &str) -> Result<Ports, Failure> {
 
 fn listen(text: &str) -> Result<SocketAddr, Failure> {
     let hint = "write it like 0.0.0.0:80 or [::]:80";
-    let Some((host, port)) = split_port(text) else {
-        return Err(Failure::new(format!("{} has no port", shown(text)), hint));
+    let Some((host, port)) = split_port(text).filter(|_| !text.contains("://")) else {
+        return Err(without_port(text, hint));
     };
     let ip = match host {
         "*" => IpAddr::V4(Ipv4Addr::UNSPECIFIED),

@@ -295,7 +295,7 @@ mod tests {
     fn root_follows_no_link_in_the_directory_of_another_user() {
         let tree = Tree::new("theirs");
         if !geteuid().is_root() || lchown(tree.0.join("theirs"), Some(OTHER_USER), None).is_err() {
-            return println!("skipped: only root can give a directory to another user");
+            return crate::skip::skip("only root can give a directory to another user");
         }
         fs::write(tree.0.join("theirs/plain"), "plain").unwrap();
         symlink("../private/file", tree.0.join("theirs/to_file")).unwrap();

@@ -1,12 +1,15 @@
 //! Reads and validates a configuration file.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 
+use super::text::{InvalidBytes, Text};
 use crate::errors::{ErrorReport, Failure, Lint, Problems};
-use crate::model::{Config, LARGEST_FILE};
-use crate::resolve::{parse, too_large};
+use crate::model::{Admin, Config, LARGEST_FILE};
+use crate::resolve::{parse, parse_admin, too_large};
+
+const SAVE_AS_UTF_8: &str = "save the file as UTF-8";
 
 /// Reads and validates the file `path`.
 pub fn load(path: &Path) -> Result<(Config, Vec<Lint>), ErrorReport> {
@@ -18,32 +21,24 @@ pub fn load_opened(
     path: &Path,
     file: io::Result<File>,
 ) -> Result<(Config, Vec<Lint>), ErrorReport> {
-    let unreadable = |error| unreadable(path, &error);
-    let mut bytes = Vec::new();
-    let file = file.map_err(unreadable)?;
-    file.take(LARGEST_FILE as u64 + 1)
-        .read_to_end(&mut bytes)
-        .map_err(unreadable)?;
     let name = path.display().to_string();
-    if bytes.len() > LARGEST_FILE {
-        return Err(too_large(&name).into());
-    }
-    let text = String::from_utf8(bytes).map_err(|error| not_text(&name, error.as_bytes()))?;
+    let text = match file.and_then(|file| Text::read(file, LARGEST_FILE)) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
+            return Err(too_large(&name).into());
+        }
+        Err(error) => return Err(unreadable(path, &error).into()),
+    };
+    let text = text.into_toml().map_err(|InvalidBytes { line, column }| {
+        Problems::one(&name, line, column, "the text is not UTF-8", SAVE_AS_UTF_8)
+    })?;
     Ok(parse(&text, &name)?)
 }
 
-fn not_text(file: &str, bytes: &[u8]) -> Problems {
-    let good = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-    let last = good.rsplit('\n').next().unwrap_or_default();
-    let line = good.matches('\n').count() + 1;
-    let column = last.chars().count() + 1;
-    Problems::one(
-        file,
-        line,
-        column,
-        "the text is not UTF-8",
-        "save the file as UTF-8",
-    )
+/// The table `[admin]` of the file `path`, which may have mistakes. `None` if the file can't be read.
+pub fn load_admin(path: &Path) -> Option<Admin> {
+    let text = Text::read(File::open(path).ok()?, LARGEST_FILE).ok()?;
+    parse_admin(&text.into_toml().ok()?)
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {
@@ -56,9 +51,10 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
         ),
         io::ErrorKind::PermissionDenied => (
             "no permission",
-            "make it readable for the user that runs chinthe",
+            "run the command with `sudo`; for the systemd unit, the file needs the group `chinthe` and the mode 640",
         ),
         io::ErrorKind::IsADirectory => ("this is a directory", other_hint),
+        io::ErrorKind::InvalidData => (text.as_str(), SAVE_AS_UTF_8),
         _ => (text.as_str(), other_hint),
     };
     Failure::new(format!("can't read `{}`: {reason}", path.display()), hint)
@@ -89,6 +85,24 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_admin_socket_is_found_in_a_file_with_mistakes() {
+        let admin = "[admin]\nsocket = '/run/other.sock'\n";
+        let socket_in = |text: String| {
+            let file = Scratch::new("admin", text.as_bytes());
+            load_admin(&file.0).unwrap().socket
+        };
+        for text in [
+            format!("[cluster]\nnmae = 'a'\n{admin}"),
+            format!("[cluster]\nname = a b\n{admin}[[service]]\nlisten = ['80"),
+            format!("{admin}listen = 'nowhere'\ncertificate_file = 5"),
+        ] {
+            assert_eq!(socket_in(text), Some("/run/other.sock".into()));
+        }
+        let (valid, _) = parse("[cluster]\nname = 'a'\nseeds = []", "").unwrap();
+        assert_eq!(socket_in("admin = 5".into()), valid.admin.socket);
+    }
+
     fn error_of(path: &Path) -> String {
         load(path).expect_err("the file is refused").to_string()
     }
@@ -100,6 +114,18 @@ mod tests {
             load(&file.0).expect("the example is valid").0.cluster.name,
             "myweb"
         );
+    }
+
+    #[test]
+    fn a_file_from_windows_or_with_a_comment_in_latin_1_gives_the_same_configuration() {
+        let windows = format!("\u{feff}{}", example().replace('\n', "\r\n"));
+        let utf_16 = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let latin_1 = [b"# Z\xfcrich\n", example().as_bytes()].concat();
+        let (expected, _) = parse(&example(), "").expect("the example is valid");
+        for content in [windows.into_bytes(), utf_16, latin_1] {
+            let file = Scratch::new("saved", &content);
+            assert_eq!(load(&file.0).expect("the file is valid").0, expected);
+        }
     }
 
     #[test]
@@ -127,6 +153,6 @@ mod tests {
     #[test]
     fn a_too_large_file_is_refused_without_reading_all_of_it() {
         let file = Scratch::new("large", "é".repeat(LARGEST_FILE).as_bytes());
-        assert!(error_of(&file.0).contains("the file has more than 1048576 bytes"));
+        assert!(error_of(&file.0).contains("the file has more than 8388608 bytes"));
     }
 }

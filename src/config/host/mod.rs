@@ -6,3 +6,4 @@ pub mod identity;
 pub mod interfaces;
 pub(crate) mod load;
 pub mod secret;
+pub(crate) mod text;

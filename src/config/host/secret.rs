@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
 
+use super::text::read_at_most;
 use crate::changes::hex;
-use crate::errors::Failure;
+use crate::errors::{Failure, Invisible};
 use crate::model::Config;
 
 /// The variable that overrides `cluster.secret_file`.
@@ -19,7 +20,7 @@ pub const SECRET_FILE_VARIABLE: &str = "CHINTHE_SECRET_FILE";
 pub const SHORTEST_SECRET: usize = 32;
 
 /// A larger file is probably the wrong one.
-const LONGEST_SECRET: u64 = 64 * 1024;
+const LONGEST_SECRET: usize = 64 * 1024;
 
 /// The secret that authenticates the nodes of a cluster. `Debug` doesn't print its bytes.
 #[derive(Clone, PartialEq, Eq)]
@@ -35,6 +36,25 @@ impl Secret {
     /// The bytes, to derive keys from.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
+    }
+
+    /// A character of the secret that `cat` doesn't show. It counts like any other, so a copy
+    /// without it is another secret. `None` also for a secret of random bytes, which is no text.
+    pub fn invisible_character(&self) -> Option<Invisible> {
+        if encoding_rs::Encoding::for_bom(&self.0).is_some() {
+            return Some(Invisible::BYTE_ORDER_MARK);
+        }
+        Invisible::find(str::from_utf8(&self.0).ok()?)
+    }
+
+    /// Refuses a secret that was pasted or saved with an invisible character, before it is stored.
+    pub fn refuse_invisible_characters(&self) -> Result<(), Failure> {
+        self.invisible_character().map_or(Ok(()), |character| {
+            Err(Failure::new(
+                format!("the secret has {character}"),
+                "enter it again without that character; if the other nodes have it, too, copy their secret file to this node",
+            ))
+        })
     }
 
     /// A hash by which two hosts can compare their secrets without sending them.
@@ -113,19 +133,8 @@ fn read_opened(path: &Path, file: io::Result<File>) -> Result<Secret, Failure> {
 
 /// Reads a secret without a check of permissions. Errors name `path`.
 pub fn read_secret_from(path: &Path, content: impl Read) -> Result<Secret, Failure> {
-    let unreadable = |error| unreadable(path, &error);
-    let mut bytes = Vec::new();
-    content
-        .take(LONGEST_SECRET + 1)
-        .read_to_end(&mut bytes)
-        .map_err(unreadable)?;
-    if bytes.len() as u64 > LONGEST_SECRET {
-        let message = format!(
-            "the secret {} has more than {LONGEST_SECRET} bytes",
-            path.display()
-        );
-        return Err(Failure::new(message, "check that this is the right file"));
-    }
+    // The bytes are a key, so they are not decoded.
+    let bytes = read_at_most(content, LONGEST_SECRET).map_err(|error| unreadable(path, &error))?;
     let trimmed = bytes.trim_ascii();
     Secret::new(trimmed).ok_or_else(|| {
         let path = path.display();
@@ -143,6 +152,7 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
             "copy it from another node; on the first node, create it with `(umask 077; chinthe secret > FILE)`. Or set cluster.secret_file or CHINTHE_SECRET_FILE"
         }
         io::ErrorKind::PermissionDenied => "make it readable for the user that runs chinthe",
+        io::ErrorKind::FileTooLarge => "check that this is the right file",
         _ => "set cluster.secret_file or CHINTHE_SECRET_FILE to the path of a file",
     };
     Failure::new(
@@ -188,6 +198,27 @@ mod tests {
         let secret = read_secret(&path).expect("it is long enough");
         assert_eq!(secret.as_bytes(), b"0123456789abcdef0123456789abcdef");
         assert_eq!(format!("{secret:?}"), "Secret(32 bytes)");
+    }
+
+    #[test]
+    fn an_invisible_character_stays_part_of_the_secret_and_is_named() {
+        for (start, name) in [
+            (&b"\xef\xbb\xbf"[..], Some("U+FEFF (byte order mark)")),
+            (b"\xff\xfe", Some("U+FEFF (byte order mark)")),
+            (b"\xc2\xa0", Some("U+00A0 (no-break space)")),
+            (b"a\r\n", Some("U+000D (carriage return)")),
+            (b"a b\n", None),
+            (b"\x01\x90", None),
+        ] {
+            let bytes = [start, &[b'x'; 32]].concat();
+            let secret = read_secret_from(Path::new("-"), &bytes[..]).expect("it is long enough");
+            assert_eq!(secret.as_bytes(), bytes);
+            let refusal = secret.refuse_invisible_characters().err();
+            assert_eq!(
+                refusal.map(|failure| failure.message),
+                name.map(|name| format!("the secret has the invisible character {name}"))
+            );
+        }
     }
 
     #[test]

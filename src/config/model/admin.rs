@@ -14,6 +14,8 @@ pub struct Admin {
     pub socket: Option<PathBuf>,
     /// The file with the token for changes over TCP; `None` refuses them.
     pub token_file: Option<PathBuf>,
+    /// What the clients of `node_port` may do, and other machines without the token at `listen`.
+    pub node_access: Access,
     /// The listener on each node's own address.
     pub node_port: Option<NodePort>,
 }
@@ -23,8 +25,6 @@ pub struct Admin {
 pub struct NodePort {
     /// The TCP port.
     pub port: u16,
-    /// What its clients may do.
-    pub access: Access,
     /// The files of certificate and key, if it uses TLS.
     pub tls_files: Option<[PathBuf; 2]>,
 }

@@ -9,7 +9,8 @@ use chinthe_core::{CheckId, PriorityContribution, ServiceId, Tracked, Weight};
 use super::admin::Admin;
 use super::checks::{Check, CheckKind};
 use super::cluster::Cluster;
-use super::health_check::ClientCertificate;
+use super::health_check::TlsOptions;
+use super::server_names::NameRoutes;
 use super::services::Service;
 use super::spreading::{ServedPorts, served_ports, spread_ports};
 use super::values::Values;
@@ -40,12 +41,16 @@ pub struct Config {
     pub vips: Vec<Vip>,
     /// `[[service]]`, without those that are not enabled
     pub services: Vec<Service>,
+    /// The listeners at which the TLS server name chooses the service.
+    pub name_routes: Vec<NameRoutes>,
     /// Names of the services with `enabled = false`. The status shows them, nothing else uses them.
     pub disabled_services: Vec<String>,
     /// The backends of the disabled services, each as the names of service and backend.
     pub disabled_backends: Vec<(String, String)>,
     /// All options as text, for the digest and for the difference to another configuration.
     pub(crate) values: Values,
+    /// The options whose default depends on other options, also where the file doesn't set them.
+    pub(crate) effective_values: Values,
 }
 
 impl Config {
@@ -53,7 +58,7 @@ impl Config {
     pub fn count_listeners(&self) -> usize {
         self.services
             .iter()
-            .map(|service| service.listeners.len())
+            .map(|service| service.owned(&service.listeners).count())
             .sum()
     }
 
@@ -131,8 +136,8 @@ impl Config {
             .filter(|service| service.forward == Forward::Kernel)
     }
 
-    /// The client certificates of all checks.
-    pub fn client_certificates(&mut self) -> impl Iterator<Item = &mut ClientCertificate> {
+    /// The TLS options of all checks.
+    pub fn tls_of_checks(&mut self) -> impl Iterator<Item = &mut TlsOptions> {
         let of_checks = self
             .checks
             .iter_mut()
@@ -146,7 +151,7 @@ impl Config {
             .flat_map(|service| &mut service.backends);
         of_checks
             .chain(backends.map(|backend| &mut backend.check))
-            .filter_map(|check| check.tls.certificate.as_mut())
+            .map(|check| &mut check.tls)
     }
 
     /// The ports whose clients a holder spreads. Other packets to a VIP stay on its holder.

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_core::{CheckFailure, ProxyHeader};
@@ -141,6 +142,33 @@ pub struct TlsOptions {
     pub alpn: Vec<String>,
     /// What the check shows to a server that asks for it.
     pub certificate: Option<ClientCertificate>,
+    /// The issuers of which the server needs a certificate; `None` to accept any certificate.
+    pub authorities: Option<Authorities>,
+}
+
+impl TlsOptions {
+    /// The files that these options name.
+    pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
+        let own = self.certificate.iter().flat_map(|own| &own.files);
+        own.chain(self.authorities.iter().map(|trusted| &trusted.file))
+    }
+}
+
+/// `service.check.ca_file`
+#[derive(Clone, PartialEq, Eq)]
+pub struct Authorities {
+    /// The PEM file.
+    pub file: PathBuf,
+    /// The file's certificates in DER, shared by all checks that name the file. Empty until the
+    /// daemon has read them.
+    pub certificates: Arc<[Vec<u8>]>,
+}
+
+/// Leaves out the certificates, which can be hundreds.
+impl fmt::Debug for Authorities {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.file.fmt(f)
+    }
 }
 
 /// `service.check.certificate_file` and `key_file`

@@ -23,5 +23,13 @@ pub const MAX_CHECKS: usize = 1000;
 /// worker.
 pub const MAX_RANGE_PORTS: usize = 1024;
 
-/// The largest accepted file in bytes.
-pub const LARGEST_FILE: usize = 1 << 20;
+/// The largest accepted file in bytes. Each of [`MAX_BACKENDS`] can have 800 of them.
+pub const LARGEST_FILE: usize = 8 << 20;
+
+/// The largest file with certificates or a key, in bytes. The list of all public certificate
+/// authorities has about 200 KiB.
+pub const LARGEST_PEM_FILE: usize = 4 << 20;
+
+/// The largest accepted number of TOML's tokens in a file. The parser needs up to 200 bytes for
+/// each, so the size of the file alone would not limit its memory well.
+pub(crate) const MAX_TOKENS: usize = 1_500_000;

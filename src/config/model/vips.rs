@@ -75,7 +75,7 @@ pub struct Vip {
     /// A check of the VIP or of one of its services has `passes_on = "one"`, so one node at a time can serve.
     pub follows_primary: bool,
     /// How long the connections at `local_ports` continue after a planned move.
-    pub drain_timeout: Duration,
+    pub drain_timeout: Option<Duration>,
     /// The routes that come and go with the addresses.
     pub routes: Vec<Route>,
     /// The commands that run when its state changes.

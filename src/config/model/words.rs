@@ -270,7 +270,7 @@ pub enum Forward {
 }
 
 /// `service.log`
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum ConnectionLog {
     /// No lines.
     #[default]

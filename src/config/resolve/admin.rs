@@ -10,11 +10,12 @@ pub(super) fn admin(section: &Section, findings: &mut Findings<'_>) -> Admin {
     let port = section.get(key::ADMIN_NODE_PORT);
     let access = section.get(key::ADMIN_NODE_ACCESS);
     let certificate = section.get(key::ADMIN_CERTIFICATE_FILE);
+    let is_open = listen.is_some_and(|listen| !listen.ip().is_loopback());
     // Otherwise the file would suggest a protection that no listener has.
     for (key, is_set, needed) in [
         (
             key::ADMIN_NODE_ACCESS.setting,
-            access != Access::Metrics,
+            access != Access::Metrics && !is_open,
             key::ADMIN_NODE_PORT.setting,
         ),
         (
@@ -37,7 +38,7 @@ pub(super) fn admin(section: &Section, findings: &mut Findings<'_>) -> Admin {
             );
         }
     }
-    if listen.is_some_and(|listen| Some(listen.port()) == port && !listen.ip().is_loopback()) {
+    if is_open && listen.map(|listen| listen.port()) == port {
         let hint = "remove `listen`: its default is the loopback address";
         findings.problem(
             &section.span_of(key::ADMIN_NODE_PORT),
@@ -51,15 +52,12 @@ pub(super) fn admin(section: &Section, findings: &mut Findings<'_>) -> Admin {
             section.get(key::ADMIN_KEY_FILE).unwrap_or(file),
         ]
     });
-    let node_port = port.map(|port| NodePort {
-        port,
-        access,
-        tls_files,
-    });
+    let node_port = port.map(|port| NodePort { port, tls_files });
     Admin {
         listen,
         socket: section.get(key::ADMIN_SOCKET),
         token_file: section.get(key::ADMIN_TOKEN_FILE),
+        node_access: access,
         node_port,
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::admin::admin;
 use super::checks::check;
 use super::lookups::enabled_services;
+use super::server_names::{check_shared_addresses, route_by_names};
 use super::services::{check_forwarding, service, unique_listeners};
 use super::shared_ports::share_ports;
 use super::spreading::resolve_spreading;
@@ -30,18 +31,14 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
         .map(|section| check(section, findings))
         .collect();
     let mut services = Vec::new();
-    let mut disabled_backends = Vec::new();
-    let mut disabled_services = Vec::new();
+    let mut disabled = Vec::new();
     for section in file.sections(key::SERVICE) {
         // The mistakes of a disabled service are reported, too.
         let service = service(section, findings);
         if section.get(key::SERVICE_ENABLED) {
             services.push(service);
         } else {
-            for backend in service.backends {
-                disabled_backends.push((service.name.clone(), backend.name));
-            }
-            disabled_services.push(service.name);
+            disabled.push(service);
         }
     }
     let mut vips = vips(file, findings);
@@ -78,6 +75,12 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
         &vips,
         findings,
     );
+    check_shared_addresses(&services, file, findings);
+    let name_routes = route_by_names(&mut services, &disabled);
+    let disabled_backends = disabled.iter().flat_map(|service| {
+        let backends = service.backends.iter();
+        backends.map(|backend| (service.name.clone(), backend.name.clone()))
+    });
     Config {
         user: file.get(key::USER),
         cluster,
@@ -89,9 +92,11 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
         checks,
         vips,
         services,
-        disabled_services,
-        disabled_backends,
+        name_routes,
+        disabled_backends: disabled_backends.collect(),
+        disabled_services: disabled.into_iter().map(|service| service.name).collect(),
         values: values::collect(file),
+        effective_values: values::collect_effective(file),
     }
 }
 

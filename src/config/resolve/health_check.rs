@@ -2,6 +2,7 @@
 //! options in a `[[check]]`.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_core::ProxyHeader;
@@ -10,8 +11,8 @@ use super::steps;
 use crate::errors::{Findings, shown};
 use crate::file::{At, FromValue, Section, parse_endpoint};
 use crate::model::{
-    AgentCheck, CheckHeader, CheckType, ClientCertificate, Endpoint, Expected, HealthCheck,
-    HealthCheckKind, HttpCheck, PassesOn, Protocol, Step, TlsOptions, Word,
+    AgentCheck, Authorities, CheckHeader, CheckType, ClientCertificate, Endpoint, Expected,
+    HealthCheck, HealthCheckKind, HttpCheck, PassesOn, Protocol, Step, TlsOptions, Word,
 };
 use crate::options::{self as key, Key, Setting};
 
@@ -49,6 +50,7 @@ const ONLY_FOR: &[(&Setting, &[CheckType])] = {
             &[Http, Tcp, TlsHello, Redis, Smtp, Mysql, Postgres],
         ),
         (key::SERVICE_CHECK_SERVER_NAME.setting, STREAM),
+        (key::SERVICE_CHECK_CA_FILE.setting, STREAM),
         (key::SERVICE_CHECK_ALPN.setting, STREAM),
         (key::SERVICE_CHECK_CERTIFICATE_FILE.setting, STREAM),
         (key::SERVICE_CHECK_KEY_FILE.setting, STREAM),
@@ -373,6 +375,7 @@ fn tls_options(
     /// Names in DNS and in ALPN have their length in one byte.
     const LONGEST: usize = 253;
     let name_key = key::SERVICE_CHECK_SERVER_NAME;
+    let ca_key = key::SERVICE_CHECK_CA_FILE;
     let alpn_key = key::SERVICE_CHECK_ALPN;
     let chain_key = key::SERVICE_CHECK_CERTIFICATE_FILE;
     let key_key = key::SERVICE_CHECK_KEY_FILE;
@@ -389,6 +392,7 @@ fn tls_options(
     if !is_encrypted {
         let keys = [
             name_key.setting,
+            ca_key.setting,
             alpn_key.setting,
             chain_key.setting,
             key_key.setting,
@@ -439,6 +443,10 @@ fn tls_options(
         server_name: name.map(|name| if name == "off" { String::new() } else { name }),
         alpn,
         certificate,
+        authorities: options.get(ca_key).map(|file| Authorities {
+            file,
+            certificates: Arc::default(),
+        }),
     }
 }
 
@@ -507,10 +515,14 @@ fn http(options: &Options<'_>, further: Vec<Step>, findings: &mut Findings<'_>) 
             .get_at(key::SERVICE_CHECK_PATH)
             .map(|at| at.span)
             .unwrap_or_default();
+        let relative = match path.split_once("://") {
+            Some((_, rest)) => rest.split_once('/').map_or("", |(_host, path)| path),
+            None => &path,
+        };
         findings.problem(
             &span,
             format!("`path`: {} has no slash at its start", shown(&path)),
-            format!("write \"/{path}\""),
+            format!("write {}", crate::file::quote(&format!("/{relative}"))),
         );
     }
     let status = options
@@ -668,6 +680,7 @@ mod tests {
                 "type = 'tls', key_file = '/k'",
                 "`key_file` needs `certificate_file`",
             ),
+            ("ca_file = '/ca'", "`ca_file` has no meaning without TLS"),
             ("agent_send = 'a'", "`agent_send` needs `agent_port`"),
             (
                 "type = 'http', request = 'a', path = '/'",

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chinthe_core::{Candidacy, Tracked, Weight};
+use toml_writer::ToTomlKey;
 
 use super::lookups::enabled_services;
 use crate::errors::{Findings, did_you_mean, shown};
@@ -282,7 +283,8 @@ fn lint_vip(vip: &Vip, section: &Section, config: &Config, findings: &mut Findin
             .nodes
             .keys()
             .next()
-            .map_or("ha1", String::as_str);
+            .map_or("ha1", String::as_str)
+            .to_toml_key();
         let hint = format!(
             "for example `priority = {{ {first} = 101 }}`; or `placement = \"address\"`, if this is intended"
         );

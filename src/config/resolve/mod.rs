@@ -9,6 +9,7 @@ mod health_check;
 mod lints;
 mod lookups;
 mod routes;
+mod server_names;
 mod services;
 mod shared_ports;
 mod spreading;
@@ -18,9 +19,13 @@ mod values;
 mod vips;
 mod vrrp;
 
+use toml_parser::Source;
+
 use crate::errors::{Findings, Lint, Problems};
 use crate::file;
-use crate::model::{Config, LARGEST_FILE};
+use crate::model::{Admin, Config, LARGEST_FILE, MAX_TOKENS};
+
+const TOO_LARGE: &str = "check that this is the right file; if so, remove comments, or distribute its services over several clusters";
 
 /// Validates the text of a configuration file. `file` is its name in messages.
 ///
@@ -29,6 +34,16 @@ use crate::model::{Config, LARGEST_FILE};
 pub fn parse(text: &str, file: &str) -> Result<(Config, Vec<Lint>), Problems> {
     if text.len() > LARGEST_FILE {
         return Err(too_large(file));
+    }
+    if has_too_many_tokens(text) {
+        let message = format!(
+            "the file has more than {MAX_TOKENS} words, signs and spaces, which is the limit"
+        );
+        return Err(Problems::one(file, 1, 1, &message, TOO_LARGE));
+    }
+    if text.trim().is_empty() {
+        let hint = "copy the file again; `chinthe init` or `chinthe import` writes a new one";
+        return Err(Problems::one(file, 1, 1, "the file is empty", hint));
     }
     let mut findings = Findings::new(text);
     let shape = file::read(text, &mut findings);
@@ -40,7 +55,17 @@ pub fn parse(text: &str, file: &str) -> Result<(Config, Vec<Lint>), Problems> {
     Ok((config, lints))
 }
 
+/// Reads only `[admin]`, also from a file with mistakes: the daemon may run with an earlier one.
+pub(crate) fn parse_admin(text: &str) -> Option<Admin> {
+    (!has_too_many_tokens(text))
+        .then(|| admin::admin(&file::read_table(text, "admin"), &mut Findings::new(text)))
+}
+
+fn has_too_many_tokens(text: &str) -> bool {
+    text.len() > MAX_TOKENS && Source::new(text).lex().nth(MAX_TOKENS).is_some()
+}
+
 pub(crate) fn too_large(file: &str) -> Problems {
-    let message = format!("the file has more than {LARGEST_FILE} bytes");
-    Problems::one(file, 1, 1, &message, "check that this is the right file")
+    let message = format!("the file has more than {LARGEST_FILE} bytes, which is the limit");
+    Problems::one(file, 1, 1, &message, TOO_LARGE)
 }

@@ -1,5 +1,6 @@
 //! Reads the services, and finds the mistakes that concern several of their options.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use chinthe_wire::service_id;
@@ -17,7 +18,6 @@ use crate::options::{self as key, Setting};
 
 pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service {
     let name = section.get(key::SERVICE_NAME);
-    let timeout = section.section(key::SERVICE_TIMEOUT);
     let listen: Vec<SocketAddr> = listeners(section).map(|at| at.value).collect();
     let mut backends = backends(section, findings);
     if forward(section) == Forward::Kernel {
@@ -29,6 +29,8 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         listen,
         shared_ports: Vec::new(),
         listeners: Vec::new(),
+        server_names: section.get(key::SERVICE_SERVER_NAMES),
+        borrowed: BTreeSet::new(),
         keep_port: section.get(key::SERVICE_KEEP_PORT),
         path_check: section.get(key::SERVICE_PATH_CHECK),
         replies: section.get(key::SERVICE_REPLIES),
@@ -48,15 +50,27 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         keepalive: section.get(key::SERVICE_KEEPALIVE),
         drain_timeout: section.get(key::SERVICE_DRAIN_TIMEOUT),
         log: section.get(key::SERVICE_LOG),
-        timeout: Timeouts {
-            connect: timeout.get(key::SERVICE_TIMEOUT_CONNECT),
-            client: timeout.get(key::SERVICE_TIMEOUT_CLIENT),
-            server: timeout.get(key::SERVICE_TIMEOUT_SERVER),
-            queue: timeout.get(key::SERVICE_TIMEOUT_QUEUE),
-        },
-        has_idle_timeout: !timeout.is_default(key::SERVICE_TIMEOUT_CLIENT)
-            || !timeout.is_default(key::SERVICE_TIMEOUT_SERVER),
+        timeout: timeouts(section),
         backends,
+    }
+}
+
+/// The timeouts of a service, with the defaults of its protocol.
+pub(super) fn timeouts(service: &Section) -> Timeouts {
+    let timeout = service.section(key::SERVICE_TIMEOUT);
+    let client = timeout.get(key::SERVICE_TIMEOUT_CLIENT);
+    let server = timeout.get(key::SERVICE_TIMEOUT_SERVER);
+    let default = match service.get(key::SERVICE_PROTOCOL) {
+        Transport::Tcp => Timeouts::LONG_IDLE,
+        Transport::Udp => Timeouts::SHORT_IDLE,
+    };
+    Timeouts {
+        connect: timeout.get(key::SERVICE_TIMEOUT_CONNECT),
+        client: client.unwrap_or(default),
+        server: server.unwrap_or(default),
+        client_before_data: client.is_none().then_some(Timeouts::SHORT_IDLE),
+        server_before_data: server.is_none().then_some(Timeouts::SHORT_IDLE),
+        queue: timeout.get(key::SERVICE_TIMEOUT_QUEUE),
     }
 }
 
@@ -107,6 +121,10 @@ const PROXY_ONLY: &[(&Setting, &str)] = &[
     (
         key::SERVICE_SHARE_PORT.setting,
         "the kernel needs no port of its own",
+    ),
+    (
+        key::SERVICE_SERVER_NAMES.setting,
+        "the kernel chooses the backend before the client sends its name",
     ),
     (key::SERVICE_ALLOW.setting, "use the host's firewall"),
     (key::SERVICE_DENY.setting, "use the host's firewall"),
@@ -174,6 +192,14 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
     for service in enabled_services(file) {
         if service.get(key::SERVICE_PROTOCOL) != Transport::Udp {
             continue;
+        }
+        if service.mentions(key::SERVICE_SERVER_NAMES) {
+            let message = "`server_names` excludes `protocol = \"udp\"`: only TLS over TCP is read";
+            findings.problem(
+                &service.span_of(key::SERVICE_SERVER_NAMES),
+                message,
+                REMOVE_ONE,
+            );
         }
         let own = [
             (service, key::SERVICE_ACCEPT_PROXY.setting),
@@ -287,14 +313,17 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
     }
 }
 
-/// Reports addresses that two services, or a service and the admin server, have.
+/// Reports addresses that two services without `server_names`, or a service and the admin server, have.
 pub(super) fn unique_listeners(file: &Section, admin: &Admin, findings: &mut Findings<'_>) {
     let mut listening = Unique::new("listening address");
     for service in enabled_services(file) {
         let is_udp = service.get(key::SERVICE_PROTOCOL) == Transport::Udp;
+        let has_names = service.mentions(key::SERVICE_SERVER_NAMES);
+        let mut own = Unique::new("listening address");
         for at in listeners(service) {
             let protocol = if is_udp { "/udp" } else { "" };
-            listening.see(format!("{}{protocol}", at.value), &at.span, findings);
+            let seen = if has_names { &mut own } else { &mut listening };
+            seen.see(format!("{}{protocol}", at.value), &at.span, findings);
             if is_udp {
                 continue;
             }

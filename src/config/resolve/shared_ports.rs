@@ -1,13 +1,13 @@
 //! Decides which ports of VIPs are shared with other programs (`service.share_port`).
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::unique::Unique;
 use crate::errors::Findings;
 use crate::file::Section;
 use crate::model::{
-    Backend, Cluster, Endpoint, Forward, MAX_SHARED_PORTS, Service, SharedPort, Transport, Vip,
-    includes,
+    Cluster, Endpoint, Forward, MAX_SHARED_PORTS, Service, SharedPort, Transport, Vip, includes,
 };
 use crate::options as key;
 
@@ -20,7 +20,17 @@ pub(super) fn share_ports<'s>(
     findings: &mut Findings<'_>,
 ) {
     let mut seen = Unique::new("shared port");
-    let mut count = 0;
+    let mut all_shared = BTreeSet::new();
+    // Services that share an address by `server_names` need the same default.
+    let mut beside_backend = BTreeSet::new();
+    for service in services.iter() {
+        for &listen in &service.listen {
+            let mut backends = service.backends.iter();
+            if backends.any(|backend| runs_beside(&backend.address, listen, cluster, vips)) {
+                beside_backend.insert((service.transport, listen));
+            }
+        }
+    }
     for (service, section) in services.iter_mut().zip(sections) {
         if service.forward == Forward::Kernel {
             continue;
@@ -31,17 +41,15 @@ pub(super) fn share_ports<'s>(
         let is_possible = !(service.keep_port && service.transport == Transport::Udp);
         let mut without_vip = Vec::new();
         for listen in service.listen.clone() {
-            let is_on_node =
-                |backend: &Backend| runs_beside(&backend.address, listen, cluster, vips);
-            let is_shared =
-                is_possible && option.unwrap_or_else(|| service.backends.iter().any(is_on_node));
+            let is_shared = is_possible
+                && option.unwrap_or_else(|| beside_backend.contains(&(service.transport, listen)));
             let shared = if is_shared {
                 at_vips(service, listen, vips)
             } else {
                 Vec::new()
             };
-            count += shared.len();
-            if count > MAX_SHARED_PORTS {
+            all_shared.extend(shared.iter().copied());
+            if all_shared.len() > MAX_SHARED_PORTS {
                 let message = format!(
                     "the virtual IPs have more shared ports than the limit of {MAX_SHARED_PORTS}"
                 );
@@ -68,7 +76,9 @@ pub(super) fn share_ports<'s>(
                         )
                     }
                 };
-                seen.see(name, &span, findings);
+                if service.server_names.is_empty() {
+                    seen.see(name, &span, findings);
+                }
                 service.listeners.push(port.listener());
                 service.shared_ports.push(port);
             }

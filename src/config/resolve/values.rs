@@ -1,6 +1,7 @@
 //! Collects the options that a file sets to other values than their defaults.
 
-use crate::file::{Entry, Section, Value, default_scalar};
+use super::services::timeouts;
+use crate::file::{Entry, Scalar, Section, Value, default_scalar};
 use crate::model::{ValueKey, ValueText, Values};
 use crate::options::{self as key, Kind, Setting};
 
@@ -26,6 +27,23 @@ const PUBLIC_TEXTS: [&Setting; 10] = [
 pub(super) fn collect(file: &Section) -> Values {
     let mut values = Values::default();
     add_section(&mut values, file, "");
+    values
+}
+
+/// Collects the options whose default depends on other options, each with the value that applies.
+pub(super) fn collect_effective(file: &Section) -> Values {
+    let mut values = Values::default();
+    for service in file.sections(key::SERVICE) {
+        let owner = service.get(key::SERVICE_NAME);
+        let timeouts = timeouts(service);
+        for (key, time) in [
+            (key::SERVICE_TIMEOUT_CLIENT, timeouts.client),
+            (key::SERVICE_TIMEOUT_SERVER, timeouts.server),
+        ] {
+            let text = plain(Scalar::Time(time).to_string());
+            add(&mut values, key.setting, &owner, "", text);
+        }
+    }
     values
 }
 

@@ -21,6 +21,9 @@ use crate::options as key;
 /// The largest number of `local_ports` of all VIPs together. The guard gets them in one packet.
 const MAX_LOCAL_PORTS: usize = 1024;
 
+/// The default `dead_interval` of a VIP with a notify command. keepalived waits as long by default.
+const NOTIFY_DEAD_INTERVAL: Duration = Duration::from_secs(3);
+
 pub(super) fn vips(file: &Section, findings: &mut Findings<'_>) -> Vec<Vip> {
     let sections = file.sections(key::VIP);
     let known = Known::new(file);
@@ -29,6 +32,7 @@ pub(super) fn vips(file: &Section, findings: &mut Findings<'_>) -> Vec<Vip> {
         .map(|section| vip(section, &known, findings))
         .collect();
     join_groups(&mut vips, sections, findings);
+    wait_before_notify(&mut vips, file.section(key::CLUSTER));
     no_holder_without_votes(file, &vips, findings);
     not_too_many_vips(file, findings);
     not_too_many_routes(file, findings);
@@ -86,10 +90,31 @@ fn dead_interval(section: &Section, findings: &mut Findings<'_>) -> Option<Durat
             "`dead_interval` is shorter than 1.5 times `advertisement_interval`, which is {}",
             duration_text(interval)
         );
-        let hint = "raise `dead_interval`; for a faster failover, remove it and lower `advertisement_interval`";
+        let hint = "raise `dead_interval`; for a faster failover, lower `advertisement_interval`";
         findings.problem(&dead_interval.span, message, hint);
     }
     Some(dead_interval.value)
+}
+
+/// Gives each VIP with a notify command, and its group, the default `dead_interval`. The command
+/// may promote a database, so a snapshot of the holder's machine must not run it.
+fn wait_before_notify(vips: &mut [Vip], cluster: &Section) {
+    // A longer wait than a configured `hang_timeout` would make the file invalid.
+    let wait = if cluster.mentions(key::CLUSTER_HANG_TIMEOUT) {
+        NOTIFY_DEAD_INTERVAL.min(cluster.get(key::CLUSTER_HANG_TIMEOUT))
+    } else {
+        NOTIFY_DEAD_INTERVAL
+    };
+    let election = |vip: &Vip| vip.leader.clone().unwrap_or_else(|| vip.name.clone());
+    let notifying = vips.iter().filter(|vip| !vip.notify.is_empty());
+    let waiting: BTreeSet<String> = notifying.map(election).collect();
+    for vip in vips {
+        if waiting.contains(&election(vip))
+            && wait > silence_until_suspect(vip.advertisement_interval)
+        {
+            vip.dead_interval.get_or_insert(wait);
+        }
+    }
 }
 
 fn interface(section: &Section, findings: &mut Findings<'_>) -> PerNode<String> {
@@ -201,13 +226,13 @@ impl Known {
         let found = among.contains(&name.value);
         if !found {
             let hint = match did_you_mean(&name.value, among.iter().map(String::as_str)) {
-                Some(meant) => format!("did you mean `{meant}`?"),
-                None if self.services.contains(&name.value) => {
+                _ if self.services.contains(&name.value) => {
                     "this is a service: write `service = …`".into()
                 }
-                None if self.checks.contains(&name.value) => {
+                _ if self.checks.contains(&name.value) => {
                     "this is a check: write `check = …`".into()
                 }
+                Some(meant) => format!("did you mean `{meant}`?"),
                 None => format!("add a `[[{what}]]` with this name"),
             };
             findings.absence(

@@ -7,18 +7,23 @@
 //!
 //! In a small cluster the backups advertise right after the holder. The holder's advertisement
 //! wakes all nodes anyway, and they then handle all advertisements together.
+//!
+//! A holder also sends each advertisement by multicast. That *beacon* keeps its
+//! [fence](chinthe_election::guard) open.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::event::{Effects, Output};
-use crate::guard::VipOrder;
 use crate::limits::ConnectionLimits;
 use crate::local::NodeState;
 use crate::model::timing::HOLD_RENEWAL;
 use crate::model::{
-    Advertisement, Extension, Incarnation, ListenerState, Listeners, Time, VipState, wildcard,
+    Advertisement, Extension, Incarnation, ListenerState, Listeners, MemberId, Message, Time,
+    VipState, wildcard,
 };
+use crate::output::{Effects, Output};
 use crate::vip::VipInstance;
+use chinthe_election::guard::VipOrder;
 
 /// How much longer than an interval a backup waits for the holder's advertisement, in tenths of an
 /// interval. A backup sends its own advertisement right after the holder's, so that the nodes wake
@@ -29,10 +34,8 @@ const WAIT_FOR_HOLDER: u32 = 1;
 const EARLY_WITH_HOLDER: u32 = 2;
 /// The longest advertised interval, as a multiple of the configured one.
 const LONGEST_INTERVAL: u32 = 5;
-/// The least gain for which the guard is ordered to keep the fence (the packet filter that silences
-/// a hung node's VIPs) open for longer. Such an order is needed while late votes prevent the
-/// beacons (multicast advertisements) that normally do so. Usually the next votes allow a beacon
-/// within a millisecond.
+/// The least gain for which the guard is ordered to keep the fence open for longer. Such an order is
+/// needed while late votes prevent the beacons. Usually the next votes allow one within a millisecond.
 const FENCE_STEP: Duration = Duration::from_millis(50);
 
 /// The schedule of this node's advertisements, and of the renewals of its holds.
@@ -42,27 +45,25 @@ pub(super) struct Advertiser {
     /// in a large cluster.
     interval: Duration,
     /// The id of this run of the node's guard process, which may resign on the daemon's behalf.
-    pub(super) guard: Incarnation,
+    guard: Incarnation,
     /// The number of the last advertisement that went to all members.
     pub(super) broadcast_sequence: u64,
     /// When the next regular advertisement is due.
-    pub(super) advertise_at: Time,
-    /// A beacon (multicast advertisement) has to be sent as soon as one is allowed. Without beacons
-    /// the fence blocks this node's VIPs, and with a long interval the next regular one would be
-    /// too late.
-    pub(super) is_beacon_due: bool,
-    /// When the fence starts to block this node's VIPs if the planned beacon (multicast
-    /// advertisement) isn't sent after all. `None` unless a beacon is planned and not sent yet.
-    fence_without_beacon: Option<Time>,
+    advertise_at: Time,
+    /// A beacon has to be sent as soon as one is allowed. With a long interval, the fence would
+    /// close before the next regular one.
+    owes_beacon: bool,
     /// When another node last advertised that it holds a VIP.
     holder_seen_at: Option<Time>,
-    /// When the holds (the leases of this node's VIPs at the guard) have to be renewed next.
+    /// When the holds have to be renewed next.
     renew_holds_at: Time,
+    /// The members that get a unicast advertisement after the next decision, for example as the
+    /// reply to a query.
+    awaiting_reply: BTreeSet<MemberId>,
 }
 
-/// Whether this node may send a beacon: a multicast advertisement that keeps its fence (the packet
-/// filter that silences a hung node's VIPs) open. It may if it holds a VIP, and if the majority's
-/// votes, where needed, outlast the time for which the beacon opens the fence.
+/// Whether this node may send a beacon: if it holds a VIP, and the majority's votes, where needed,
+/// outlast the time for which the beacon opens the fence.
 pub(super) fn may_send_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
     let mut held = vips.iter().filter(|vip| vip.is_holding()).peekable();
     let fence_closes_at = now + node.timing.fence_open_time();
@@ -74,7 +75,7 @@ pub(super) fn may_send_beacon(node: &NodeState, vips: &[VipInstance], now: Time)
     held.peek().is_some() && held.all(is_granted)
 }
 
-/// Whether this node sends beacons (multicast advertisements) although it holds no VIP, because it
+/// Whether this node sends beacons although it holds no VIP, because it
 /// may still have connections of one. A holder whose firewall drops the unicast messages would
 /// otherwise count this node as dead, and reset those connections.
 ///
@@ -83,7 +84,7 @@ pub(super) fn may_send_beacon(node: &NodeState, vips: &[VipInstance], now: Time)
 /// the end of its fence must depend on its grants alone.
 fn may_send_beacon_as_non_holder(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
     node.quorum.is_none()
-        && now >= node.fence_closes_at
+        && node.fence.is_closed(now)
         && vips.iter().any(VipInstance::is_in_packet_passing_ring)
         && !vips.iter().any(VipInstance::holds_or_acquires)
 }
@@ -102,6 +103,44 @@ impl Advertiser {
     /// for the next advertisement, or for the renewal of the holds.
     pub(super) fn deadline(&self) -> Time {
         self.advertise_at.min(self.renew_holds_at)
+    }
+
+    /// Whether an advertisement leaves in this round.
+    pub(super) fn is_due(&self, now: Time, effects: &Effects) -> bool {
+        effects.advertise_now || now >= self.advertise_at
+    }
+
+    /// Advertises the id of the guard that may resign for this node from now on.
+    pub(super) fn record_guard(&mut self, guard: Incarnation, effects: &mut Effects) {
+        self.guard = guard;
+        effects.advertise_now = true;
+    }
+
+    pub(super) fn request_beacon(&mut self) {
+        self.owes_beacon = true;
+    }
+
+    pub(super) fn request_reply(&mut self, to: MemberId) {
+        self.awaiting_reply.insert(to);
+    }
+
+    pub(super) fn cancel_replies(&mut self) {
+        self.awaiting_reply.clear();
+    }
+
+    /// Sends a unicast advertisement to each member that waits for one. Queries that have arrived
+    /// together need only one reply.
+    pub(super) fn send_replies(
+        &mut self,
+        node: &mut NodeState,
+        vips: &[VipInstance],
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        for to in std::mem::take(&mut self.awaiting_reply) {
+            let message = Message::Advertisement(self.next_unicast(node, vips, now));
+            effects.push(Output::Send { to, message });
+        }
     }
 
     /// Records that a holder's advertisement has just arrived. If this backup's next advertisement
@@ -133,7 +172,7 @@ impl Advertiser {
             && vips.iter().all(VipInstance::may_advertise_less_often)
     }
 
-    /// Sends an advertisement, and orders the guard to renew the holds (leases) of this node's
+    /// Sends an advertisement, and orders the guard to renew the holds of this node's
     /// VIPs, each if it is due.
     pub(super) fn advertise_and_renew_if_due(
         &mut self,
@@ -145,7 +184,7 @@ impl Advertiser {
     ) {
         let is_due = std::mem::take(&mut effects.advertise_now)
             || now >= self.advertise_at
-            || (self.is_beacon_due && may_send_beacon(node, vips, now));
+            || (self.owes_beacon && may_send_beacon(node, vips, now));
         // Holds are also renewed with every advertisement. Its beacon opens the fence, and a hold
         // should end just before that fence closes.
         if is_due || now >= self.renew_holds_at {
@@ -155,11 +194,10 @@ impl Advertiser {
         if !is_due {
             return;
         }
-        self.is_beacon_due = !may_send_beacon(node, vips, now);
-        if !self.is_beacon_due {
-            self.fence_without_beacon
-                .get_or_insert(node.fence_closes_at);
-            node.fence_closes_at = now + node.timing.fence_open_time();
+        let sends_beacon = may_send_beacon(node, vips, now);
+        self.owes_beacon = !sends_beacon;
+        if sends_beacon {
+            node.fence.plan_beacon(now + node.timing.fence_open_time());
         }
         self.interval = interval_to_advertise(node, vips, now);
         limits.copy_reports_to_advertisement(node, now);
@@ -167,25 +205,20 @@ impl Advertiser {
         self.schedule_next(node, vips, now);
     }
 
-    /// Returns whether the advertisement that leaves now may also go out as a beacon, the multicast
-    /// copy that keeps the fence open. If the process has paused since the beacon was planned, the
-    /// majority's votes can be too short by now, or the fence can have closed. The beacon then
-    /// stays due.
+    /// Returns whether the advertisement that leaves now may also go out as a beacon. If the process
+    /// has paused since the beacon was planned, the majority's votes can be too short by now, or the
+    /// fence can have closed. The beacon is then still owed.
     pub(super) fn confirm_beacon_may_be_sent(
         &mut self,
         node: &mut NodeState,
         vips: &[VipInstance],
         now: Time,
     ) -> bool {
-        let closes_at = self.fence_without_beacon.take();
-        let is_allowed = may_send_beacon(node, vips, now) && closes_at.is_none_or(|at| now < at);
-        if let Some(closes_at) = closes_at
-            && !is_allowed
-        {
-            node.fence_closes_at = node.fence_closes_at.min(closes_at);
-            self.is_beacon_due = true;
-        }
-        is_allowed || may_send_beacon_as_non_holder(node, vips, now)
+        let was_planned = node.fence.has_planned_beacon();
+        let is_granted = may_send_beacon(node, vips, now);
+        let leaves = node.fence.settle_beacon(is_granted, now);
+        self.owes_beacon |= was_planned && !leaves;
+        leaves || may_send_beacon_as_non_holder(node, vips, now)
     }
 
     /// Sets the time of the next regular advertisement. An extra advertisement doesn't shift the
@@ -298,7 +331,7 @@ fn listeners_to_advertise(node: &NodeState, vips: &[VipInstance]) -> Listeners {
     listeners.truncated_for_advertisement()
 }
 
-/// Orders the guard to renew the holds (leases) of the VIPs that this node holds. Late votes can
+/// Orders the guard to renew the holds of the VIPs that this node holds. Late votes can
 /// prevent the beacons that keep the fence open. Then the order also keeps the fence open, for as
 /// long as the present votes last.
 fn renew_holds(node: &mut NodeState, vips: &[VipInstance], now: Time, effects: &mut Effects) {
@@ -315,7 +348,7 @@ fn renew_holds(node: &mut NodeState, vips: &[VipInstance], now: Time, effects: &
         return;
     };
     let opens_fence =
-        !may_send_beacon(node, vips, now) && first_end > node.fence_closes_at + FENCE_STEP;
+        !may_send_beacon(node, vips, now) && first_end > node.fence.closes_at() + FENCE_STEP;
     for (vip, until) in holds {
         effects.push(Output::Order(
             vip.id(),
@@ -327,7 +360,7 @@ fn renew_holds(node: &mut NodeState, vips: &[VipInstance], now: Time, effects: &
         ));
     }
     if opens_fence {
-        node.fence_closes_at = first_end;
+        node.fence.open_until(first_end);
     }
 }
 
@@ -352,6 +385,8 @@ fn interval_to_advertise(node: &NodeState, vips: &[VipInstance], now: Time) -> D
 
 #[cfg(test)]
 mod tests {
+    use crate::PeerInput;
+    use crate::VipInput;
     use std::net::{IpAddr, Ipv4Addr};
 
     use super::*;
@@ -414,6 +449,7 @@ mod tests {
                 address: address(ME),
                 version: String::new(),
                 sync_timeout: Duration::ZERO,
+                kept_override_ends: 500,
                 config: [0; 8],
                 voters: None,
                 hang_timeout: Duration::from_millis(250),
@@ -435,7 +471,7 @@ mod tests {
                     has_notify: false,
                     notify_timeout: Duration::from_secs(60),
                     follows_primary: false,
-                    drain_timeout: Duration::from_secs(3600),
+                    drain_timeout: None,
                     is_all_active: false,
                     spreads_by_source: false,
                     path_check: None,
@@ -452,20 +488,16 @@ mod tests {
             let now = Time::from_nanos(1_000_000_000);
             let mut core = Core::new(settings, now);
             core.handle(
-                Input::Link {
-                    vip: VIP,
-                    state: LinkState::Up,
-                    mac: Mac::default(),
-                },
+                Input::Vip(
+                    VIP,
+                    VipInput::Link {
+                        state: LinkState::Up,
+                        mac: Mac::default(),
+                    },
+                ),
                 now,
             );
-            core.handle(
-                Input::Gateway {
-                    vip: VIP,
-                    answers: None,
-                },
-                now,
-            );
+            core.handle(Input::Vip(VIP, VipInput::Gateway { answers: None }), now);
             let others = (1..count).chain([HOLDER]).collect();
             Self {
                 core,
@@ -505,13 +537,13 @@ mod tests {
 
         fn receive(&mut self, from: u64, message: Message) {
             let (from, address) = (MemberId(from), address(from));
-            self.handle(Input::Received {
+            self.handle(Input::Peer(PeerInput::Received {
                 from,
                 address,
                 incarnation: Incarnation::default(),
                 message,
                 age: Duration::ZERO,
-            });
+            }));
         }
 
         /// Handles an input. The guard holds the VIP at once when it is asked to.

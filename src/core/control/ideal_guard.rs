@@ -1,7 +1,9 @@
 //! A stand-in for the guard process that has no delays and no faults, for the tests of a core.
 
-use crate::event::{Input, Output};
-use crate::guard::VipOrder;
+use super::Input;
+use crate::output::Output;
+use crate::vip::VipInput;
+use chinthe_election::guard::VipOrder;
 
 /// For tests: the input with which a faultless guard process would answer an output of the core at
 /// once, on a network where no other machine has the address. `None` if the output gets no answer
@@ -13,14 +15,16 @@ pub fn ideal_guard_reply(output: &Output) -> Option<Input> {
         _ => return None,
     };
     match order {
-        VipOrder::Reset(reset) => Some(Input::ResetConfirmed { vip, reset }),
-        VipOrder::Hold { until, .. } => Some(Input::Held { vip, until }),
-        VipOrder::Release { .. } => Some(Input::Released { vip }),
-        VipOrder::Probe(_, requested_at) => Some(Input::AddressProbed {
+        VipOrder::Reset(reset) => Some(Input::Vip(vip, VipInput::ResetConfirmed { reset })),
+        VipOrder::Hold { until, .. } => Some(Input::Vip(vip, VipInput::Held { until })),
+        VipOrder::Release { .. } => Some(Input::Vip(vip, VipInput::Released)),
+        VipOrder::Probe(_, requested_at) => Some(Input::Vip(
             vip,
-            requested_at,
-            competitors: Vec::new(),
-        }),
+            VipInput::AddressProbed {
+                requested_at,
+                competitors: Vec::new(),
+            },
+        )),
         VipOrder::SetRing(_)
         | VipOrder::SetPeer(_)
         | VipOrder::Route { .. }

@@ -13,9 +13,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Core;
+use crate::local::NodeObservation;
 use crate::model::{Cause, Time, Transition, VipId, VipState};
-use crate::vip::VipInstance;
+use crate::vip::{VipInstance, Vips};
+use chinthe_election::members::Members;
 
 /// How long a `notify` command may keep running after the next transition of its VIP.
 pub const OUTDATED_TIME: Duration = Duration::from_secs(2);
@@ -167,14 +168,20 @@ impl NotifySchedule {
     /// Initializes the schedule in the new daemon of an upgrade. The old daemon has run all
     /// `notify` commands except those of the VIPs in `owed`, its
     /// [`pending_runs`](Self::pending_runs). These become due at once.
-    pub fn restore(&mut self, owed: &BTreeMap<VipId, Cause>, core: &Core, now: Time) {
-        for vip in core.vips() {
+    pub fn restore(
+        &mut self,
+        owed: &BTreeMap<VipId, Cause>,
+        vips: &Vips,
+        members: &Members,
+        now: Time,
+    ) {
+        for vip in vips {
             let cause = owed.get(&vip.id()).copied();
             let after_failure = Retry {
                 due_at: cause.map(|_| now),
                 pause: Duration::ZERO,
             };
-            let term = vip.term().max(core.members().highest_term(vip.id()));
+            let term = vip.term().max(members.highest_term(vip.id()));
             self.0.insert(
                 vip.id(),
                 VipNotifyRuns {
@@ -188,25 +195,27 @@ impl NotifySchedule {
     }
 
     /// Returns the runs of `notify` that are due without a transition, and counts them as begun.
-    pub fn take_due_repetitions(&mut self, core: &Core, now: Time) -> Vec<NotifyRepetition> {
-        let notifies = |vip: &VipInstance| vip.has_notify() && !core.node.settings.witness;
+    pub fn take_due_repetitions(
+        &mut self,
+        node: NodeObservation,
+        vips: &Vips,
+        members: &Members,
+        now: Time,
+    ) -> Vec<NotifyRepetition> {
+        let notifies = |vip: &VipInstance| vip.has_notify() && !node.is_witness;
         self.0
-            .retain(|id, runs| runs.running.is_some() || core.vip(*id).is_some_and(notifies));
-        let due = core
-            .vips()
-            .iter()
-            .filter(|vip| notifies(vip))
-            .filter_map(|vip| {
-                let first = || VipNotifyRuns {
-                    fault_at: Some(now + LONGEST_START),
-                    term: vip.term(),
-                    ..VipNotifyRuns::default()
-                };
-                self.0
-                    .entry(vip.id())
-                    .or_insert_with(first)
-                    .take_due_repetition(vip, core, now)
-            });
+            .retain(|id, runs| runs.running.is_some() || vips.get(*id).is_some_and(notifies));
+        let due = vips.iter().filter(|vip| notifies(vip)).filter_map(|vip| {
+            let first = || VipNotifyRuns {
+                fault_at: Some(now + LONGEST_START),
+                term: vip.term(),
+                ..VipNotifyRuns::default()
+            };
+            self.0
+                .entry(vip.id())
+                .or_insert_with(first)
+                .take_due_repetition(vip, node, vips, members, now)
+        });
         due.collect()
     }
 }
@@ -215,22 +224,24 @@ impl VipNotifyRuns {
     fn take_due_repetition(
         &mut self,
         vip: &VipInstance,
-        core: &Core,
+        node: NodeObservation,
+        vips: &Vips,
+        members: &Members,
         now: Time,
     ) -> Option<NotifyRepetition> {
         let id = vip.id();
         let state = vip.state();
-        let first_results_at = core.is_ready().then_some(now + FIRST_RESULTS);
+        let first_results_at = node.is_ready.then_some(now + FIRST_RESULTS);
         self.fault_at = match (state, self.fault_at) {
             (VipState::Initialize, Some(at)) => Some(at.min(first_results_at.unwrap_or(at))),
             _ => None,
         };
-        let term = core.members().highest_term(id);
+        let term = members.highest_term(id);
         if vip.is_holding() && term > self.term {
             self.term = term;
             self.after_conflict = Some(now + AFTER_CONFLICT);
         }
-        if core.needs_repeated_notify(id, now) {
+        if vips.needs_repeated_notify(id, now) {
             self.for_path.due_at.get_or_insert(now);
         } else {
             // The path works again. Keep the length of the pause, so that a path that fails again
@@ -242,7 +253,7 @@ impl VipNotifyRuns {
         }
         let take = |time: &mut Option<Time>| time.take_if(|at| now >= *at).is_some();
         let (cause, is_after_failure) = if take(&mut self.fault_at) {
-            (core.ineligibility(id).unwrap_or(Cause::Ineligible), false)
+            (vip.ineligibility().unwrap_or(Cause::Ineligible), false)
         } else if take(&mut self.after_conflict) {
             (Cause::Conflict, false)
         } else if take(&mut self.after_failure.due_at) {

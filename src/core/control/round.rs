@@ -12,11 +12,11 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::Core;
 use super::supervisor::{self, Supervisor};
-use crate::event::{Input, Output};
+use super::{Core, Input};
 use crate::model::Time;
 use crate::model::timing::{ARP_CONVERGENCE, LONGEST_SLEEP};
+use crate::output::Output;
 use crate::vip::VipInstance;
 
 /// The process counts as having paused if it wakes more than half an advertisement interval late.
@@ -40,7 +40,8 @@ pub enum RoundStep {
     /// Record all inputs that come neither from the guard nor from other nodes, such as the results
     /// of health checks.
     ReadOthers,
-    /// Carry out an output of the core. An order for the guard waits for `SendOrders`.
+    /// Carry out an output of the core. An order for the guard is only queued, so that it leaves
+    /// after the messages of the same decision.
     Output(Output),
     /// Send the queued orders to the guard process.
     SendOrders,
@@ -119,7 +120,7 @@ impl ControlLoopRound {
                     (None, Phase::SendOrders)
                 }
                 Phase::SendOrders => (Some(RoundStep::SendOrders), Phase::Supervise),
-                Phase::Supervise => match supervisor.next_action(core, self.woke_at, now) {
+                Phase::Supervise => match core.supervise_guard(supervisor, self.woke_at, now) {
                     Some(action) => (Some(RoundStep::Guard(action)), Phase::SendOrders),
                     None => (Some(RoundStep::Report), Phase::Stop),
                 },
@@ -145,8 +146,8 @@ impl ControlLoopRound {
         now: Time,
     ) -> Option<RoundStep> {
         self.woke_at = now;
-        let shortest = (core.advertisement_interval() / 2)
-            .clamp(*SHORTEST_PAUSE.start(), *SHORTEST_PAUSE.end());
+        let shortest =
+            (core.node.timing.interval / 2).clamp(*SHORTEST_PAUSE.start(), *SHORTEST_PAUSE.end());
         let late = Some(now.since(self.deadline?)).filter(|late| *late > shortest)?;
         supervisor.extend_answer_time(now);
         core.record(Input::Paused(late), now);

@@ -11,15 +11,17 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Core;
-use crate::election::Election;
-use crate::election::quorum::{Quorum, SavedVotes};
-use crate::event::{Input, Output};
+use super::Input;
 use crate::limits::{ConnectionLimits, SavedLimits};
 use crate::local::{ConfigGenerations, Readiness};
-use crate::members::{PacketLossWindow, Roster};
 use crate::model::{MemberId, Settings, Time, VipId};
+use crate::output::Output;
+use crate::overrides::SavedOverrideSchedule;
 use crate::services::Services;
-use crate::vip::SavedVip;
+use crate::vip::{SavedVip, Surroundings};
+
+use chinthe_election::members::{PacketLossWindow, Roster};
+use chinthe_election::quorum::{Quorum, SavedVotes};
 
 /// The state of a core that an upgrade passes to the new daemon. Members and overrides are passed
 /// separately, as inputs.
@@ -38,6 +40,7 @@ pub struct SavedState {
     votes: Option<SavedVotes>,
     services: Services,
     limits: SavedLimits,
+    overrides: SavedOverrideSchedule,
     vips: BTreeMap<VipId, SavedVip>,
 }
 
@@ -63,13 +66,13 @@ impl Core {
             now,
             &mut self.effects,
         );
-        let context = self.node.context(now);
+        let (vips, removed_term) = self.vips.save(&self.node.context(now));
         SavedState {
             sequence: self.node.sequence,
             broadcast_sequence: self.advertiser.broadcast_sequence,
-            last_resignation: self.outbox.last_id,
-            removed_term: self.removed_term,
-            fence_opened_at: self.node.fence_closes_at - self.node.timing.fence_open_time(),
+            last_resignation: self.vips.outbox.last_id,
+            removed_term,
+            fence_opened_at: self.node.fence.closes_at() - self.node.timing.fence_open_time(),
             losses: self.node.members.export_packet_loss_history(),
             roster: self.node.roster.clone(),
             readiness: self.node.readiness.clone(),
@@ -77,11 +80,8 @@ impl Core {
             votes: self.quorum().map(Quorum::save),
             services: self.node.services.clone(),
             limits: self.limits.save(),
-            vips: self
-                .vips
-                .iter()
-                .map(|vip| (vip.id(), vip.save(&context)))
-                .collect(),
+            overrides: self.overrides.save(&self.node),
+            vips,
         }
     }
 
@@ -89,27 +89,30 @@ impl Core {
     /// upgrade. `inputs` are the operator overrides and the members' latest advertisements, each
     /// with the time of its arrival. A changed configuration has the same effect as in a reload.
     pub fn restore(&mut self, state: &SavedState, inputs: Vec<(Input, Time)>, now: Time) {
-        let mut state = state.clone();
+        let state = state.clone();
         self.node.files = state.files;
         self.node.files.record_own_config(self.node.settings.config);
         self.node.roster = state.roster;
         self.node
             .roster
-            .reload_configured_nodes(&self.node.settings);
+            .reload_configured_nodes(self.node.settings.cluster());
         for (input, at) in inputs {
             self.record(input, at);
         }
+        self.overrides.restore(&state.overrides, &mut self.node);
         // Drop the reactions to these replayed inputs. The old daemon has already carried them out.
         self.effects.outputs.clear();
-        self.awaiting_reply.clear();
+        self.advertiser.cancel_replies();
         // Apply the overrides now, so that this daemon's health checks pause for backends in
         // maintenance.
-        self.apply_overrides(now);
+        let around = &mut Surroundings::new(&mut self.node, &mut self.effects, now);
+        self.overrides.apply_if_due(&mut self.vips, around);
         self.advertiser.broadcast_sequence = state.broadcast_sequence;
-        self.outbox.last_id = state.last_resignation;
+        self.vips.outbox.last_id = state.last_resignation;
         let node = &mut self.node;
         node.sequence = state.sequence;
-        node.fence_closes_at = state.fence_opened_at + node.timing.fence_open_time();
+        node.fence
+            .open_until(state.fence_opened_at + node.timing.fence_open_time());
         node.members.restore_packet_loss_history(&state.losses);
         node.readiness = state.readiness;
         node.readiness
@@ -118,29 +121,14 @@ impl Core {
             quorum.restore(votes, now);
         }
         let vips = self.vips.iter().map(|vip| vip.settings().clone()).collect();
-        state.services.reload(&Settings {
+        let settings = Settings {
             vips,
             ..Settings::clone(&node.settings)
-        });
-        for (own, inherited) in node.services.list.iter().zip(&mut state.services.list) {
-            inherited.set_listening(own.is_listening() || inherited.is_listening());
-        }
-        node.services = state.services;
+        };
+        node.services.restore(state.services, &settings);
         self.limits = ConnectionLimits::restore(state.limits);
-        // A node that the new configuration makes a witness inherits no VIP. Its guard then removes
-        // all addresses.
-        if !node.settings.witness {
-            for vip in &mut self.vips {
-                match state.vips.remove(&vip.id()) {
-                    Some(saved) => vip.restore(saved, now),
-                    None => vip.election = Election::starting_after_term(state.removed_term),
-                }
-            }
-        }
-        let removed_terms = state.vips.values().map(SavedVip::term);
-        self.removed_term = removed_terms.fold(state.removed_term, u32::max);
-        self.retire_votes_of_removed_addresses();
-        self.apply_overrides_at = Some(Time::ZERO);
+        self.vips.restore(state.vips, state.removed_term, node, now);
+        self.overrides.make_due();
         self.effects.push(Output::PoolsChanged);
         // Decide once, so that the new daemon's status has each VIP's eligibility before the first
         // round. This can't order a hold, because no claim is old enough yet.

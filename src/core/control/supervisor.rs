@@ -8,14 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Core;
-use crate::event::Input;
-use crate::guard::{
-    InheritedHold, InheritedVip, OptionalKernelFeature, Report, VipOrder, VipReport,
-};
-use crate::model::timing::{GUARD_ANSWER, HOLD_WITHOUT_GUARD};
+use super::{GuardInput, Input};
+use crate::local::FenceTimer;
+use crate::model::timing::{GUARD_ANSWER, HOLD_WITHOUT_GUARD, Timing};
 use crate::model::{Cause, Time, VipId};
-use crate::vip::VipInstance;
+use crate::vip::{VipInput, VipInstance, Vips};
+use chinthe_election::guard::{InheritedVip, OptionalKernelFeature, Report, VipOrder, VipReport};
 
 /// The least time that a newly started guard process gets for its first report before it counts as
 /// hung.
@@ -44,7 +42,7 @@ pub enum SupervisorAction {
     Start(BTreeMap<VipId, InheritedVip>),
 }
 
-/// The daemon's watchdog for its guard, the privileged process that adds and removes addresses. It
+/// The daemon's watchdog for its [guard](chinthe_election::guard). It
 /// tracks whether the guard runs and answers, and which VIPs the guard has reported as held.
 #[derive(Debug, Clone, Default)]
 pub struct Supervisor {
@@ -96,9 +94,9 @@ enum State {
 
 impl Supervisor {
     /// The supervisor of a daemon whose first guard has started.
-    pub fn new(core: &Core) -> Self {
+    pub fn new(timing: Timing) -> Self {
         Self {
-            answer_timeout: core.timing().guard_timeout(),
+            answer_timeout: timing.guard_timeout(),
             ..Self::default()
         }
     }
@@ -160,95 +158,93 @@ impl Supervisor {
     }
 
     /// Records a report of the guard, and returns the inputs for the core that follow from it.
-    pub fn handle_report(&mut self, report: &Report, core: &Core) -> Vec<Input> {
+    pub fn handle_report(&mut self, report: &Report, vips: &Vips) -> Vec<Input> {
         self.answer_due = None;
         self.idle = Idle::Reported;
         match report {
             Report::Vip(vip, report) => self
-                .handle_vip_report(*vip, report.clone(), core)
+                .handle_vip_report(*vip, report.clone(), vips)
                 .into_iter()
                 .collect(),
-            Report::Started => self.handle_guard_started(core),
-            Report::Connections(list) => vec![Input::ConnectionsListed(list.clone())],
-            Report::FenceInstalled => vec![Input::FenceInstalled],
+            Report::Started => self.handle_guard_started(vips),
+            Report::Connections(list) => {
+                vec![Input::Guard(GuardInput::ConnectionsListed(list.clone()))]
+            }
+            Report::FenceInstalled => vec![Input::Guard(GuardInput::FenceInstalled)],
             Report::Rejected(OptionalKernelFeature::Ring, reason) => {
-                vec![Input::RingRefused(reason.is_some())]
+                vec![Input::Guard(GuardInput::RingRefused(reason.is_some()))]
             }
             _ => Vec::new(),
         }
     }
 
-    fn handle_vip_report(&mut self, vip: VipId, report: VipReport, core: &Core) -> Option<Input> {
-        if let Some(own) = core.vip(vip.id_for_added_addresses()) {
+    fn handle_vip_report(&mut self, vip: VipId, report: VipReport, vips: &Vips) -> Option<Input> {
+        // The function is its own inverse, so here it leads from the added addresses to their VIP.
+        if let Some(own) = vips.get(vip.id_for_added_addresses()) {
             let vip = own.id();
-            return Some(Input::Addition { vip, report });
+            return Some(Input::Vip(vip, VipInput::AddedAddresses { report }));
         }
-        let current_term = core.vip(vip)?.term();
+        let current_term = vips.get(vip)?.term();
+        let lost = |cause| VipInput::HoldLost { cause };
         let input = match report {
             // Ignore the confirmation of an earlier term's order. That of the latest order follows.
             VipReport::Held { term, .. } if term != current_term => return None,
-            VipReport::Held { until, .. } => Input::Held { vip, until },
-            VipReport::Released => Input::Released { vip },
-            VipReport::Expired => Input::HoldLost {
-                vip,
-                cause: Cause::HoldExpired,
-            },
-            VipReport::Refused => Input::HoldLost {
-                vip,
-                cause: Cause::AddressRefused,
-            },
-            VipReport::Removed => Input::HoldLost {
-                vip,
-                cause: Cause::AddressRemoved,
-            },
+            VipReport::Held { until, .. } => VipInput::Held { until },
+            VipReport::Released => VipInput::Released,
+            VipReport::Expired => lost(Cause::HoldExpired),
+            VipReport::Refused => lost(Cause::AddressRefused),
+            VipReport::Removed => lost(Cause::AddressRemoved),
             VipReport::Probed {
                 requested_at,
                 competitors,
-            } => Input::AddressProbed {
-                vip,
+            } => VipInput::AddressProbed {
                 requested_at,
                 competitors,
             },
-            VipReport::Answered { mac, by_ip } => Input::AddressAnswered { vip, mac, by_ip },
-            VipReport::Link { state, mac, .. } => Input::Link { vip, state, mac },
-            VipReport::Neighbour { address } => Input::Neighbour { vip, address },
-            VipReport::Gateway(answers) => Input::Gateway { vip, answers },
-            VipReport::Reached(reached) => Input::Reached { vip, reached },
-            VipReport::Hidden => Input::Hidden { vip },
-            VipReport::NotDraining => Input::NotDraining { vip },
-            VipReport::Connections(reset, _) => Input::ResetConfirmed { vip, reset },
-            VipReport::Announced { .. } => return None,
+            VipReport::Answered { mac, by_ip } => VipInput::AddressAnswered { mac, by_ip },
+            VipReport::Link { state, mac, .. } => VipInput::Link { state, mac },
+            VipReport::Neighbour { address } => VipInput::Neighbour { address },
+            VipReport::Gateway(answers) => VipInput::Gateway { answers },
+            VipReport::Reached(reached) => VipInput::SpreadChecked { reached },
+            VipReport::Hidden => VipInput::HiddenFromArp,
+            VipReport::NotDraining => VipInput::NotDraining,
+            VipReport::Connections(reset, _) => VipInput::ResetConfirmed { reset },
+            VipReport::OwnClientStayed => VipInput::OwnClientStayed,
+            VipReport::Announced { .. } | VipReport::LocalPortsReset(_) => return None,
         };
         match input {
-            Input::Held { .. } => self.present.insert(vip),
-            Input::Released { .. } | Input::HoldLost { .. } => self.present.remove(&vip),
+            VipInput::Held { .. } => self.present.insert(vip),
+            VipInput::Released | VipInput::HoldLost { .. } => self.present.remove(&vip),
             _ => false,
         };
-        Some(input)
+        Some(Input::Vip(vip, input))
     }
 
     /// Handles a new guard's report that it has started. It has removed all addresses that it did
     /// not inherit, so those VIPs are reported as lost.
-    fn handle_guard_started(&mut self, core: &Core) -> Vec<Input> {
+    fn handle_guard_started(&mut self, vips: &Vips) -> Vec<Input> {
         let State::Starting { inherited } = &self.state else {
             return Vec::new();
         };
         self.present.retain(|vip| inherited.contains(vip));
-        let lost = core
-            .vips()
+        let lost = vips
             .iter()
             .map(VipInstance::id)
             .filter(|vip| !inherited.contains(vip));
-        let lost = lost.map(|vip| Input::HoldLost {
-            vip,
-            cause: Cause::GuardLost,
+        let lost = lost.map(|vip| {
+            Input::Vip(
+                vip,
+                VipInput::HoldLost {
+                    cause: Cause::GuardLost,
+                },
+            )
         });
-        let inputs = lost.chain([Input::GuardRuns(true)]).collect();
+        let inputs = lost.chain([Input::Guard(GuardInput::Runs(true))]).collect();
         self.state = State::Running;
         inputs
     }
 
-    /// Records that the guard process has ended, and schedules the next one. That starts at once,
+    /// Records that the guard process has ended or is being killed, and schedules the next one. That starts at once,
     /// unless the lost guard was itself a replacement that had just started. Then it starts after
     /// `RESTART_INTERVAL`.
     pub fn record_guard_lost(&mut self, now: Time) {
@@ -265,16 +261,15 @@ impl Supervisor {
 
     /// Applies the guard's timeout of a reloaded configuration. `needs_new_guard` is true if the
     /// VIPs or the timers have changed, so that the running guard has to be replaced.
-    pub fn reload(&mut self, core: &Core, needs_new_guard: bool) {
-        self.answer_timeout = core.timing().guard_timeout();
+    pub fn reload(&mut self, timing: Timing, needs_new_guard: bool) {
+        self.answer_timeout = timing.guard_timeout();
         self.is_outdated |= needs_new_guard;
     }
 
     /// Prepares the first guard of the new daemon after an upgrade. That guard inherits the holds
     /// of the old daemon's guard.
-    pub fn take_over_after_upgrade(&mut self, core: &Core, now: Time) {
-        self.present = core
-            .vips()
+    pub fn take_over_after_upgrade(&mut self, vips: &Vips, now: Time) {
+        self.present = vips
             .iter()
             .filter(|vip| vip.hold_expires_at().is_some())
             .map(VipInstance::id)
@@ -283,31 +278,44 @@ impl Supervisor {
         self.record_guard_lost(now);
     }
 
+    /// The VIPs have changed, so the present guard has to be replaced.
+    pub(super) fn record_other_vips(&mut self) {
+        self.is_outdated = true;
+    }
+
+    /// Whether a guard has started, and is not known to have ended.
+    pub(super) fn does_guard_run(&self) -> bool {
+        matches!(self.state, State::Running)
+    }
+
+    /// The inputs that let the holds outlast the start of a new guard, if that is due. No guard runs
+    /// that could confirm them, but the kernel keeps the addresses for that long.
+    pub(super) fn holds_for_new_guard(&self, vips: &Vips, now: Time) -> Vec<Input> {
+        let until = match self.state {
+            State::Missing {
+                restart_at,
+                holds_end_at: Some(until),
+            } if now >= restart_at => until,
+            _ => return Vec::new(),
+        };
+        vips.iter()
+            .filter(|vip| vip.hold_expires_at().is_some_and(|end| end < until))
+            .map(|vip| Input::Vip(vip.id(), VipInput::Held { until }))
+            .collect()
+    }
+
     /// What the daemon has to do with its guard now. The caller has handled all reports that had
     /// arrived by `read_at`.
-    pub fn next_action(
+    pub(super) fn next_action(
         &mut self,
-        core: &mut Core,
+        vips: &Vips,
+        fence: &FenceTimer,
         read_at: Time,
         now: Time,
     ) -> Option<SupervisorAction> {
-        self.is_outdated |= std::mem::take(&mut core.needs_new_guard);
-        if self.is_guard_up_to_date()
-            && let Some(quorum) = &mut core.node.quorum
-        {
-            // The running guard has the current configuration, so it has removed the addresses that
-            // a reload has dropped. Their votes can be given back.
-            quorum.give_back_votes_of_removed_addresses();
-        }
-        if core.node.guard_runs && !matches!(self.state, State::Running) {
-            core.record(Input::GuardRuns(false), now);
-        }
         match self.state {
-            State::Missing {
-                restart_at,
-                holds_end_at,
-            } if now >= restart_at => {
-                let vips = inherited_vips(core, holds_end_at, now);
+            State::Missing { restart_at, .. } if now >= restart_at => {
+                let vips = inherited_vips(vips, fence, now);
                 let held = vips.iter().filter(|(_, vip)| vip.hold.is_some());
                 self.state = State::Starting {
                     inherited: held.map(|(id, _)| *id).collect(),
@@ -352,7 +360,7 @@ impl Supervisor {
         None
     }
 
-    /// When [`next_action`](Self::next_action) has to be called at the latest: to start a missing
+    /// When [`supervise_guard`](super::Core::supervise_guard) has to be called at the latest: to start a missing
     /// guard, or to kill one whose answer is overdue.
     pub fn next_deadline(&self) -> Option<Time> {
         match self.state {
@@ -363,7 +371,7 @@ impl Supervisor {
 
     /// Whether a guard runs with the current configuration.
     pub fn is_guard_up_to_date(&self) -> bool {
-        matches!(self.state, State::Running) && !self.is_outdated
+        self.does_guard_run() && !self.is_outdated
     }
 
     /// Whether the latest guard has replaced one that had died or hung.
@@ -378,49 +386,12 @@ impl Supervisor {
     }
 }
 
-/// The state that a new guard process inherits for each VIP: the hold, whether the addresses stay
-/// for draining connections, and the next node to pass packets to. With `holds_end_at`, the core
-/// first extends its holds to that time, so that they outlast the guard's start.
-fn inherited_vips(
-    core: &mut Core,
-    holds_end_at: Option<Time>,
-    now: Time,
-) -> BTreeMap<VipId, InheritedVip> {
-    if let Some(until) = holds_end_at {
-        let held = core
-            .vips()
-            .iter()
-            .filter(|vip| vip.hold_expires_at().is_some_and(|end| end < until));
-        let renewals: Vec<Input> = held
-            .map(|vip| Input::Held {
-                vip: vip.id(),
-                until,
-            })
-            .collect();
-        for input in renewals {
-            core.record(input, now);
-        }
-    }
-    let vips = core.vips().iter().map(|vip| {
-        let until = vip.hold_expires_at().filter(|until| now < *until);
-        let hold = until.map(|until| InheritedHold {
-            until,
-            fence_closes_at: core.node.fence_closes_at,
-            term: vip.term(),
-        });
-        let ring = vip.ring_view.ring;
-        let routed_until = vip.ring_view.routed_until;
-        (
-            vip.id(),
-            InheritedVip {
-                hold,
-                is_hidden: vip.has_addresses_hidden_from_arp(),
-                ring,
-                peer: vip.ring_view.peer,
-                routed_until,
-            },
-        )
-    });
+/// The state that a new guard inherits for each VIP: the hold, whether the addresses stay for
+/// draining connections, and the next node of the ring.
+fn inherited_vips(vips: &Vips, fence: &FenceTimer, now: Time) -> BTreeMap<VipId, InheritedVip> {
+    let vips = vips
+        .iter()
+        .map(|vip| (vip.id(), vip.inheritance(fence.closes_at(), now)));
     vips.filter(|(_, vip)| *vip != InheritedVip::default())
         .collect()
 }

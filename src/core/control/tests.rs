@@ -1,11 +1,27 @@
 //! Reloads and new daemons, on a node without peers.
 
+mod draining;
+mod limits;
+mod notify;
+mod overrides;
+mod peers;
 mod roster;
+mod timing;
 
 use std::net::{Ipv4Addr, SocketAddr};
 
 use super::*;
+use crate::GuardInput;
+use crate::HealthInput;
+use crate::NodeInput;
+use crate::PeerInput;
+use crate::VipInput;
 use crate::model::*;
+use crate::services::Backend;
+use chinthe_election::guard::VipOrder;
+use chinthe_election::members::MemberState;
+use std::net::IpAddr;
+use std::time::Duration;
 
 const VIP: VipId = VipId(1);
 const WEB: ServiceId = ServiceId(1);
@@ -55,6 +71,7 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
         address: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
         version: String::new(),
         sync_timeout: Duration::ZERO,
+        kept_override_ends: 500,
         config: [0; 8],
         voters: None,
         hang_timeout: Duration::from_millis(250),
@@ -76,7 +93,7 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
             has_notify: false,
             notify_timeout: Duration::from_secs(60),
             follows_primary: false,
-            drain_timeout: Duration::from_secs(3600),
+            drain_timeout: None,
             is_all_active: false,
             spreads_by_source: false,
             path_check: None,
@@ -125,30 +142,29 @@ impl TestNode {
             outputs: Vec::new(),
             has_sent_beacon: false,
         };
-        node.handle(Input::GuardIncarnation(Incarnation([1; 16])));
-        node.handle(Input::Listening {
+        node.handle(Input::Guard(GuardInput::Incarnation(Incarnation([1; 16]))));
+        node.handle(Input::Health(HealthInput::Listening {
             service: WEB,
             listening: true,
-        });
-        node.handle(Input::Link {
-            vip: VIP,
-            state: LinkState::Up,
-            mac: Mac([2; 6]),
-        });
-        node.handle(Input::Gateway {
-            vip: VIP,
-            answers: None,
-        });
+        }));
+        node.handle(Input::Vip(
+            VIP,
+            VipInput::Link {
+                state: LinkState::Up,
+                mac: Mac([2; 6]),
+            },
+        ));
+        node.handle(Input::Vip(VIP, VipInput::Gateway { answers: None }));
         for backend in backends {
             node.check_backend(&backend.name, true);
         }
         for check in checks {
-            node.handle(Input::CommandChecked {
+            node.handle(Input::Health(HealthInput::CommandChecked {
                 age: std::time::Duration::ZERO,
                 is_extra: false,
                 check: check.id,
                 failure: None,
-            });
+            }));
         }
         node.run_for(Duration::from_secs(5));
         assert_eq!(node.core.vips()[0].state(), VipState::Active);
@@ -199,13 +215,13 @@ impl TestNode {
     }
 
     fn check_backend(&mut self, name: &str, success: bool) {
-        self.handle(Input::HealthChecked {
+        self.handle(Input::Health(HealthInput::HealthChecked {
             age: std::time::Duration::ZERO,
             backend: backend(name),
             address: Some(address(1)),
             failure: (!success).then_some(crate::CheckFailure::Refused),
             is_extra: false,
-        });
+        }));
     }
 
     fn verdicts(&self) -> Vec<Verdict> {
@@ -239,7 +255,7 @@ fn a_reload_of_the_same_settings_changes_nothing() {
     for _ in 0..3 {
         node.reload(same());
         node.run_for(Duration::from_secs(1));
-        assert!(node.has_kept_vip() && node.core.is_ready());
+        assert!(node.has_kept_vip() && node.core.node().is_ready);
     }
     assert_eq!(
         (node.core.vips()[0].term(), node.priority()),
@@ -284,7 +300,7 @@ fn backends_keep_their_health_and_new_ones_are_unknown() {
         node.verdicts(),
         [Verdict::Unknown, Verdict::Up, Verdict::Down]
     );
-    assert!(node.core.is_ready(), "a complete sweep stays complete");
+    assert!(node.core.node().is_ready, "a complete sweep stays complete");
     assert!(node.has_kept_vip());
     node.check_backend("web3", true);
     assert_eq!(node.verdicts()[0], Verdict::Up);
@@ -327,7 +343,7 @@ fn services_keep_their_state_and_a_new_one_does_not_affect_the_vip() {
         },
     );
     node.reload(with_mail);
-    assert!(node.has_kept_vip() && node.core.is_ready());
+    assert!(node.has_kept_vip() && node.core.node().is_ready);
     assert_eq!((node.priority(), node.core.services().len()), (103, 2));
     assert_eq!(
         node.verdicts(),
@@ -343,13 +359,13 @@ fn services_keep_their_state_and_a_new_one_does_not_affect_the_vip() {
 #[test]
 fn an_incomplete_sweep_waits_for_new_backends_too() {
     let mut core = Core::new(settings(101, &["web1", "web2"], &[]), Time::ZERO);
-    let checked = Input::HealthChecked {
+    let checked = Input::Health(HealthInput::HealthChecked {
         age: std::time::Duration::ZERO,
         backend: backend("web1"),
         address: Some(address(1)),
         failure: None,
         is_extra: false,
-    };
+    });
     core.handle(checked, Time::ZERO);
     core.reload(settings(101, &["web1", "web3"], &[]), Time::ZERO);
     assert!(!core.services()[0].is_sweep_complete());
@@ -358,15 +374,16 @@ fn an_incomplete_sweep_waits_for_new_backends_too() {
 #[test]
 fn checks_keep_their_verdicts() {
     let mut node = TestNode::holding(settings(101, &["web1"], &["disk", "link"]));
-    node.handle(Input::CommandChecked {
+    node.handle(Input::Health(HealthInput::CommandChecked {
         age: std::time::Duration::ZERO,
         is_extra: false,
         check: check("link"),
         failure: Some(crate::CommandFailure::Number(1)),
-    });
+    }));
     assert_eq!(node.priority(), 93);
     node.reload(settings(101, &["web1"], &["link", "new", "disk"]));
-    let verdicts = ["link", "new", "disk"].map(|name| node.core.checks()[&check(name)].verdict());
+    let verdicts =
+        ["link", "new", "disk"].map(|name| node.core.services().check_result(check(name)).verdict);
     assert_eq!(verdicts, [Verdict::Down, Verdict::Unknown, Verdict::Up]);
     assert_eq!(node.priority(), 93);
     node.reload(settings(101, &["web1"], &["disk"]));
@@ -383,12 +400,12 @@ fn a_new_check_releases_no_vip_before_its_first_result() {
         node.run_for(Duration::from_secs(1));
         assert!(node.has_kept_vip());
     }
-    node.handle(Input::CommandChecked {
+    node.handle(Input::Health(HealthInput::CommandChecked {
         age: std::time::Duration::ZERO,
         is_extra: false,
         check: check("disk"),
         failure: Some(crate::CommandFailure::Number(1)),
-    });
+    }));
     assert!(!node.has_kept_vip());
 }
 
@@ -403,26 +420,37 @@ fn the_link_of_another_vip_does_not_matter() {
     two.vips.push(other);
     let mut node = TestNode::holding(two);
     for state in [LinkState::Up, LinkState::Down, LinkState::Up] {
-        node.handle(Input::Link {
-            vip: VipId(2),
-            state,
-            mac: Mac([3; 6]),
-        });
-        assert!(node.has_kept_vip() && node.core.is_ready(), "{state:?}");
+        node.handle(Input::Vip(
+            VipId(2),
+            VipInput::Link {
+                state,
+                mac: Mac([3; 6]),
+            },
+        ));
+        assert!(
+            node.has_kept_vip() && node.core.node().is_ready,
+            "{state:?}"
+        );
     }
 }
 
 #[test]
 fn a_holder_keeps_its_connections_through_each_kind_of_network_pause() {
-    let link = |vip, state| Input::Link {
-        vip,
-        state,
-        mac: Mac([2; 6]),
+    let link = |vip, state| {
+        Input::Vip(
+            vip,
+            VipInput::Link {
+                state,
+                mac: Mac([2; 6]),
+            },
+        )
     };
-    let removal = Input::HoldLost {
-        vip: VIP,
-        cause: Cause::AddressRemoved,
-    };
+    let removal = Input::Vip(
+        VIP,
+        VipInput::HoldLost {
+            cause: Cause::AddressRemoved,
+        },
+    );
     for inputs in [
         vec![link(VIP, LinkState::Down)],
         vec![link(VIP, LinkState::WithoutAddress)],
@@ -457,28 +485,28 @@ fn a_backend_after_its_maintenance_does_not_make_the_node_wait() {
             service: "web".into(),
             backend: "web1".into(),
         },
-        entry: Override {
-            value: OverrideValue::State(state),
-            stamp: OverrideStamp {
+        entry: Override::new(
+            OverrideValue::State(state),
+            OverrideStamp {
                 milliseconds,
                 writer: MemberId(1),
             },
-            expires_unix_ms: None,
-            expires_at: None,
-        },
+        ),
     };
     node.handle(set(AdminState::Maint, 1));
     for state in [LinkState::Down, LinkState::Up] {
-        node.handle(Input::Link {
-            vip: VIP,
-            state,
-            mac: Mac([2; 6]),
-        });
+        node.handle(Input::Vip(
+            VIP,
+            VipInput::Link {
+                state,
+                mac: Mac([2; 6]),
+            },
+        ));
     }
     node.check_backend("web2", true);
-    assert!(node.core.is_ready());
+    assert!(node.core.node().is_ready);
     node.handle(set(AdminState::Ready, 2));
-    assert!(node.core.is_ready());
+    assert!(node.core.node().is_ready);
 }
 
 #[test]
@@ -489,15 +517,13 @@ fn operator_overrides_still_apply_after_a_reload_also_to_new_names() {
             service: "web".into(),
             backend: backend.into(),
         },
-        entry: Override {
-            value: OverrideValue::State(AdminState::Drain),
-            stamp: OverrideStamp {
+        entry: Override::new(
+            OverrideValue::State(AdminState::Drain),
+            OverrideStamp {
                 milliseconds,
                 writer: MemberId(1),
             },
-            expires_unix_ms: None,
-            expires_at: None,
-        },
+        ),
     };
     node.handle(drain("web2", 1));
     node.handle(drain("web3", 2));
@@ -523,10 +549,10 @@ fn saved_settings() -> Settings {
 fn old_daemon() -> TestNode {
     let mut old = TestNode::holding(saved_settings());
     (0..3).for_each(|_| old.check_backend("web2", false));
-    old.handle(Input::FileChecked {
+    old.handle(Input::Health(HealthInput::FileChecked {
         check: check("disk"),
         number: 1,
-    });
+    }));
     old
 }
 
@@ -602,27 +628,23 @@ fn lost_values(path: &str, old: &serde_json::Value, new: &serde_json::Value) -> 
 /// A field that was renamed would silently get its default. `#[serde(rename)]` keeps the old name.
 #[test]
 fn the_saved_state_of_each_version_is_read_without_loss() {
-    for json in [
-        include_str!("../../../tests/versions/0.6.0/saved.json"),
-        include_str!("../../../tests/versions/0.7.0/saved.json"),
-    ] {
-        let state: SavedState = serde_json::from_str(json).expect("a saved state");
-        let old = json.parse().expect("JSON");
-        let read = serde_json::to_value(state).expect("JSON has all types");
-        assert_eq!(lost_values("", &old, &read), [""; 0]);
-        let new = new_daemon(json, saved_settings(), Time::ZERO + Duration::from_secs(5));
-        assert_eq!(
-            (new.verdicts(), new.priority()),
-            (vec![Verdict::Up, Verdict::Down], 93)
-        );
-    }
+    let json = include_str!("../../../tests/versions/0.7.0/saved.json");
+    let state: SavedState = serde_json::from_str(json).expect("a saved state");
+    let old = json.parse().expect("JSON");
+    let read = serde_json::to_value(state).expect("JSON has all types");
+    assert_eq!(lost_values("", &old, &read), [""; 0]);
+    let new = new_daemon(json, saved_settings(), Time::ZERO + Duration::from_secs(5));
+    assert_eq!(
+        (new.verdicts(), new.priority()),
+        (vec![Verdict::Up, Verdict::Down], 93)
+    );
 }
 
 #[test]
 fn beside_an_unreadable_version_a_node_takes_no_vip_and_gives_none_up() {
     let run_beside_other_version = |node: &mut TestNode| {
         for _ in 0..50 {
-            node.handle(Input::OtherVersion);
+            node.handle(Input::Node(NodeInput::OtherVersion));
             node.run_for(Duration::from_millis(100));
         }
     };
@@ -632,9 +654,15 @@ fn beside_an_unreadable_version_a_node_takes_no_vip_and_gives_none_up() {
 
     let vip = node.core.vips()[0].id();
     let cause = Cause::HoldExpired;
-    node.handle(Input::HoldLost { vip, cause });
+    node.handle(Input::Vip(vip, VipInput::HoldLost { cause }));
     run_beside_other_version(&mut node);
-    assert_eq!(node.core.ineligibility(vip), Some(Cause::OtherVersion));
+    assert_eq!(
+        node.core
+            .vips()
+            .get(vip)
+            .and_then(VipInstance::ineligibility),
+        Some(Cause::OtherVersion)
+    );
     assert_eq!(node.core.vips()[0].state(), VipState::Initialize);
     node.run_for(Duration::from_secs(3));
     assert_eq!(node.core.vips()[0].state(), VipState::Active);
@@ -721,12 +749,14 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
         // The results cover a single failure, a change of the verdict to down and back, and
         // repetitions that change nothing.
         let results = [false, false, false, false, true, true, true, true];
-        let inputs = results.map(|success| Input::HealthChecked {
-            age: std::time::Duration::ZERO,
-            backend,
-            address,
-            failure: (!success).then_some(crate::CheckFailure::Refused),
-            is_extra: false,
+        let inputs = results.map(|success| {
+            Input::Health(HealthInput::HealthChecked {
+                age: std::time::Duration::ZERO,
+                backend,
+                address,
+                failure: (!success).then_some(crate::CheckFailure::Refused),
+                is_extra: false,
+            })
         });
         counted(
             &mut TestNode::holding(settings(100, &names, &[])),
@@ -758,15 +788,19 @@ fn holder_of(vips: u32) -> TestNode {
     });
     for vip in (2..=vips).map(|id| VipId(u64::from(id))) {
         node.core.record(
-            Input::Link {
+            Input::Vip(
                 vip,
-                state: LinkState::Up,
-                mac: Mac([2; 6]),
-            },
+                VipInput::Link {
+                    state: LinkState::Up,
+                    mac: Mac([2; 6]),
+                },
+            ),
             node.now,
         );
-        node.core
-            .record(Input::Gateway { vip, answers: None }, node.now);
+        node.core.record(
+            Input::Vip(vip, VipInput::Gateway { answers: None }),
+            node.now,
+        );
     }
     node.run_for(Duration::from_secs(1));
     assert!(node.core.vips().iter().all(VipInstance::is_holding));
@@ -779,7 +813,10 @@ fn the_instructions_for_a_renewed_hold_do_not_grow_with_the_number_of_vips() {
     let work = |vips| {
         let mut node = holder_of(vips);
         let until = node.core.vips()[0].hold_expires_at().unwrap();
-        counted(&mut node, vec![Input::Held { vip: VIP, until }; 8]);
+        counted(
+            &mut node,
+            vec![Input::Vip(VIP, VipInput::Held { until }); 8],
+        );
     };
     let Some([few, many]) = count_instructions("for_a_renewed_hold", [1, 250], work) else {
         return;
@@ -808,13 +845,13 @@ fn advertisement_of_backup(node: &TestNode, raised: usize) -> Input {
     let from = MemberId(2);
     let address = address(2).ip();
     let incarnation = Incarnation::default();
-    Input::Received {
+    Input::Peer(PeerInput::Received {
         from,
         address,
         incarnation,
         message,
         age: Duration::ZERO,
-    }
+    })
 }
 
 #[test]
@@ -829,7 +866,7 @@ fn a_recorded_resignation_of_a_guard_is_no_sign_that_its_daemon_is_dead() {
             successor: None,
         };
         let of = MemberId(2);
-        node.handle(Input::GuardResigned { of, resignation });
+        node.handle(Input::Peer(PeerInput::GuardResigned { of, resignation }));
         let member = node.core.members().get(of).expect("it has advertised");
         assert_eq!(member.state(node.now), expected, "term {term}");
     }
@@ -840,10 +877,10 @@ fn an_advertisement_decides_the_vips_that_have_changed_and_a_tick_those_that_are
     let mut node = holder_of(250);
     // Lets an interval pass, and returns the number of decisions about VIPs.
     let mut interval = |raised| {
-        let before = node.core.vip_decision_count();
+        let before = node.core.vips().decision_count();
         node.handle(advertisement_of_backup(&node, raised));
         node.run_for(Duration::from_millis(100));
-        node.core.vip_decision_count() - before
+        node.core.vips().decision_count() - before
     };
     // The first advertisement of a new member makes the core decide all VIPs. After that, each one
     // is decided once a second.
@@ -858,16 +895,33 @@ fn an_advertisement_decides_the_vips_that_have_changed_and_a_tick_those_that_are
 }
 
 #[test]
+fn the_guard_has_the_addresses_of_a_vip_from_its_confirmation_until_their_release() {
+    use chinthe_election::guard::{Report, VipReport};
+    let node = TestNode::holding(settings(101, &["web1"], &[]));
+    let mut supervisor = supervisor::Supervisor::new(node.core.node.timing);
+    let held = VipReport::Held {
+        term: node.core.vips()[0].term(),
+        until: node.now,
+    };
+    for (report, expected) in [(held, true), (VipReport::Released, false)] {
+        supervisor.handle_report(&Report::Vip(VIP, report), node.core.vips());
+        assert_eq!(supervisor.guard_has_addresses_of(VIP), expected);
+    }
+}
+
+#[test]
 fn a_node_that_is_no_candidate_announces_its_stop_at_once() {
     let mut node = TestNode::holding(settings(101, &["web1"], &[]));
-    node.handle(Input::Link {
-        vip: VIP,
-        state: LinkState::Down,
-        mac: Mac([2; 6]),
-    });
+    node.handle(Input::Vip(
+        VIP,
+        VipInput::Link {
+            state: LinkState::Down,
+            mac: Mac([2; 6]),
+        },
+    ));
     node.run_for(Duration::from_secs(1));
     node.outputs.clear();
-    node.handle(Input::Shutdown);
+    node.handle(Input::Node(NodeInput::Shutdown));
     let is_leaving = |output: &Output| matches!(output, Output::Advertise(sent) if sent.leaving);
     assert!(node.outputs.iter().any(is_leaving));
 }

@@ -5,22 +5,22 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::division::{NodeDemand, divide_limit};
+use super::division::{NodeDemand, has_waited_longer, needed_places};
+use super::replies::Replies;
 use crate::model::{BackendLoad, BackendShare, LoadReport, MemberId, ServiceId, Time};
 
 /// How long a node has to advertise a reservation before its share of a backend's connection limit
 /// may grow to that number. That is enough for two messages of 120 ms, and for the other node's
 /// next count of its clients between them.
 const NOTICE_TIME: Duration = Duration::from_millis(350);
-/// How long a node keeps its share of a backend's connection limit while the limit is too low to
-/// give each node with waiting clients one connection. The nodes then take turns.
+/// How long a node keeps places that it has just got, while its own clients wait. A place is unused
+/// while it moves, so a low limit would otherwise serve few clients.
 const TURN_TIME: Duration = Duration::from_millis(500);
-/// The longest time for which the waiting clients of a node that has stopped getting new ones get a
-/// backend's free connections before those of other nodes. Without this bound, clients at the
-/// node's own address could keep its queue from ending.
-const PRECEDENCE_TIME: Duration = Duration::from_secs(30);
+/// How long a node keeps places that it doesn't need, unless a client of another node waits for them.
+const UNUSED_TIME: Duration = Duration::from_millis(1500);
 
-/// Another node that shares the connection limit of a backend's address with this node.
+/// Connections that count for the limit of a backend's address beside this node's share: those of
+/// another node, or those that any node has opened under a former name of the backend.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LimitPeer {
     pub(super) id: MemberId,
@@ -39,7 +39,7 @@ pub(super) enum TrafficRole {
     Starting,
     /// This node gets no new clients of the service.
     Standby,
-    /// This node and at least one other node get new clients of the service.
+    /// This node gets new clients of the service, and another node does so too, or may begin to.
     OneOfSeveral,
     /// Only this node gets new clients of the service.
     Alone,
@@ -73,15 +73,20 @@ pub(super) struct EndpointLimitAccount {
     /// reserved at least `n` connections ever since that time. Times and numbers both ascend.
     notices: Vec<(Time, u32)>,
     role: TrafficRole,
-    /// This node's position in the queue of nodes that take turns at a limit that is too low for
-    /// all of them, or 0 outside that queue; see [`LoadReport::turn`].
+    /// See [`LoadReport::turn`].
     turn: u32,
-    /// Since when this node has had a share of the limit in its present turn, while nodes with
-    /// waiting clients take turns at a limit that is too low for all of them.
-    turn_began_at: Option<Time>,
-    /// Until when this node's waiting clients go before those of other nodes, because it has just
-    /// stopped getting new clients. [`LoadReport::has_oldest_clients`] is true meanwhile.
-    precedence_until: Option<Time>,
+    /// Since when this node has advertised the present `turn`.
+    turn_advertised_at: Option<Time>,
+    /// When this node's share has last grown.
+    grown_at: Time,
+    /// The most places that this node has needed lately, and when.
+    recent_need: (u32, Time),
+    /// Clients of another node wait.
+    is_awaited: bool,
+    /// The configuration no longer has this backend at this address. The account stays for as long
+    /// as its connections do.
+    pub(super) is_removed: bool,
+    pub(super) replies: Replies,
 }
 
 impl EndpointLimitAccount {
@@ -101,6 +106,7 @@ impl EndpointLimitAccount {
         self.notices.push((since, reserved));
         let due = self.count_reservations_known_to_peers(now);
         self.notices.drain(..due.saturating_sub(1));
+        self.turn_advertised_at.get_or_insert(now);
     }
 
     fn count_reservations_known_to_peers(&self, now: Time) -> usize {
@@ -130,50 +136,37 @@ impl EndpointLimitAccount {
         if std::mem::replace(&mut self.role, role).gets_new_clients() && !role.gets_new_clients() {
             // A share that was never advertised belongs to the next holder at once.
             self.share.places = 0;
-            self.precedence_until = Some(now + PRECEDENCE_TIME);
-        }
-        if role.gets_new_clients() || self.load.waiting == 0 || self.precedence_until <= Some(now) {
-            self.precedence_until = None;
         }
         let Some(own_limit) = self.own_limit else {
             self.limit = None;
             self.share.places = 0;
-            let report = LoadReport {
-                load: self.load,
-                reserved: self.load.open,
-                ..LoadReport::default()
-            };
-            return (!role.gets_new_clients() && self.load.open > 0).then_some(report);
+            let report = self.report_without_share();
+            return (!role.gets_new_clients() && report.reserved > 0).then_some(report);
         };
         let limits = peers.iter().map(|peer| peer.report.limit);
         let limit = limits.filter(|limit| *limit > 0).fold(own_limit, u32::min);
         self.limit = Some(limit);
-        self.update_place_in_node_queue(me, peers, now);
-        let target = self.target_share(limit, me, peers);
-        let unreserved = limit.saturating_sub(saturating_sum(
-            peers.iter().map(|peer| peer.report.reserved),
-        ));
-        let available = match role {
-            TrafficRole::Starting => 0,
-            // Each other node gives notice before it takes room, so one node needs none.
-            TrafficRole::Alone => unreserved,
-            TrafficRole::Standby | TrafficRole::OneOfSeveral => {
-                unreserved.min(self.reservation_known_to_peers(now))
-            }
-        };
-        // The others can have too many connections after a partition, or after the limit was
-        // lowered.
-        let room = limit.saturating_sub(self.share.elsewhere);
-        self.share.places = self.share.places.max(available).min(target).min(room);
+        self.is_awaited = peers.iter().any(|peer| peer.report.load.waiting > 0);
+        self.update_turn(me, peers);
+        let needed = self.needed_places(limit, me, peers);
+        let room = self.room_after_older_clients(limit, peers, now);
+        let before = self.share.places;
+        let available = self.available_places(limit, me, peers, now);
+        let kept = before.min(self.update_recent_need(needed, peers, now));
+        self.share.places = kept.max(available.min(needed)).min(room);
+        if self.share.places > before {
+            self.grown_at = now;
+        }
         self.ceiling = self.ceiling.max(self.share.places);
-        let reserved = self.ceiling.max(target);
+        let reserved = self.ceiling.max(needed);
         let report = LoadReport {
             limit: own_limit,
             load: self.load,
             reserved,
-            is_changing: reserved > self.share.places.max(self.load.open),
-            has_oldest_clients: self.precedence_until.is_some(),
+            is_changing: reserved > self.share.places.min(needed).max(self.load.open),
+            requested: reserved - self.ceiling,
             turn: self.turn,
+            ..LoadReport::default()
         };
         let is_asked = reserved > 0
             && peers
@@ -182,63 +175,124 @@ impl EndpointLimitAccount {
         (sender_needs_peer_load_reports(&report) || is_asked).then_some(report)
     }
 
-    /// Sets this node's share of the backend's connection limit to zero, so that other nodes can
-    /// use it. The node has to reserve connections again before it gets a new share.
-    pub(super) fn give_up_share(&mut self) {
-        self.share.places = 0;
-        self.ceiling = self.load.open;
+    /// Whether the connections count for a limit, or may do so under another name of the backend.
+    pub(super) fn is_limited(&self) -> bool {
+        self.own_limit.is_some() || self.is_removed
     }
 
-    /// The number of connections that this node should get in a fair division of the backend's
-    /// `limit` among itself and its `peers`.
-    fn target_share(&self, limit: u32, me: MemberId, peers: &[LimitPeer]) -> u32 {
+    /// The report about connections for which this node needs no further places.
+    pub(super) fn report_without_share(&self) -> LoadReport {
+        LoadReport {
+            load: self.load,
+            reserved: self.ceiling,
+            ..LoadReport::default()
+        }
+    }
+
+    /// The number of connections that this node should have; see [`needed_places`].
+    fn needed_places(&self, limit: u32, me: MemberId, peers: &[LimitPeer]) -> u32 {
         let serves = self.role.gets_new_clients();
         if self.role == TrafficRole::Starting || !serves && self.load.waiting == 0 {
             return 0;
         }
-        let own = NodeDemand {
-            load: self.load,
-            serves,
-            has_oldest_clients: self.precedence_until.is_some(),
+        let position = queue_position(self.turn, me);
+        let mut others = peers.to_vec();
+        others.sort_unstable_by_key(LimitPeer::position);
+        let own = others.partition_point(|peer| peer.position() < position);
+        let demand = |peer: &LimitPeer| NodeDemand {
+            load: peer.report.load,
+            serves: peer.serves,
         };
-        let mut parties = vec![(queue_position(self.turn, me), own)];
-        for LimitPeer { id, serves, report } in peers {
-            let party = NodeDemand {
-                load: report.load,
-                serves: *serves,
-                has_oldest_clients: report.has_oldest_clients,
-            };
-            parties.push((queue_position(report.turn, *id), party));
-        }
-        parties.sort_unstable_by_key(|(position, _)| *position);
-        let own = parties.partition_point(|(other, _)| *other < queue_position(self.turn, me));
-        let parties: Vec<_> = parties.into_iter().map(|(_, party)| party).collect();
-        divide_limit(limit, &parties)[own]
+        let mut nodes: Vec<_> = others.iter().map(demand).collect();
+        let load = self.load;
+        nodes.insert(own, NodeDemand { load, serves });
+        needed_places(limit, &nodes, own)
     }
 
-    /// Updates this node's position in the queue of nodes that take turns at a low connection
-    /// limit. The node joins the queue when a client waits, and leaves it with its last client.
-    /// After its turn it goes to the end, if a node behind it has waiting clients and no share at
-    /// all.
-    fn update_place_in_node_queue(&mut self, me: MemberId, peers: &[LimitPeer], now: Time) {
-        if self.share.places == 0 || self.turn == 0 {
-            self.turn_began_at = None;
-        } else {
-            self.turn_began_at.get_or_insert(now);
+    /// Returns the most places that this node has needed lately. Beside other serving nodes it keeps
+    /// these: the need changes with each client, and to get a place back takes `NOTICE_TIME`.
+    fn update_recent_need(&mut self, needed: u32, peers: &[LimitPeer], now: Time) -> u32 {
+        let (most, at) = self.recent_need;
+        let goes_first = |peer: &LimitPeer| has_waited_longer(peer.report.load, self.load);
+        let keeps_unused = self.role == TrafficRole::OneOfSeveral
+            && now < at + UNUSED_TIME
+            && !peers.iter().any(goes_first);
+        if needed >= most || !keeps_unused {
+            self.recent_need = (needed, now);
         }
-        let starves = |peer: &LimitPeer| {
-            let is_behind =
-                queue_position(peer.report.turn, peer.id) > queue_position(self.turn, me);
-            is_behind && peer.report.load.waiting > 0 && peer.report.reserved == 0
+        self.recent_need.0
+    }
+
+    /// The share that this node may have without a risk for the limit.
+    ///
+    /// Two nodes can request the same place. It goes to the one with the earlier turn, once the other
+    /// has had time to learn of that turn. This is Lamport's bakery algorithm.
+    fn available_places(&self, limit: u32, me: MemberId, peers: &[LimitPeer], now: Time) -> u32 {
+        let is_turn_known = self
+            .turn_advertised_at
+            .is_some_and(|at| at + NOTICE_TIME <= now);
+        let in_the_way = |peer: &LimitPeer| {
+            if is_turn_known && peer.position() > queue_position(self.turn, me) {
+                held_places(&peer.report)
+            } else {
+                peer.report.reserved
+            }
         };
-        let has_had_turn = self.turn_began_at.is_some_and(|at| now >= at + TURN_TIME);
-        let joins = self.turn == 0 && self.load.waiting > 0;
-        if self.load.open_and_waiting() == 0 {
-            self.turn = 0;
-        } else if joins || has_had_turn && peers.iter().any(starves) {
+        let after_notice =
+            places_left(limit, peers, in_the_way).min(self.reservation_known_to_peers(now));
+        match self.role {
+            TrafficRole::Starting => 0,
+            // Each other node gives notice before it takes room, so one node needs none.
+            TrafficRole::Alone => {
+                after_notice.max(places_left(limit, peers, |peer| peer.report.reserved))
+            }
+            TrafficRole::Standby | TrafficRole::OneOfSeveral => after_notice,
+        }
+    }
+
+    /// The share that this node may keep. If that is less than it has open, its next free places go
+    /// to clients of other nodes. The others can also have too many connections, after a partition
+    /// or after the limit was lowered.
+    fn room_after_older_clients(&self, limit: u32, peers: &[LimitPeer], now: Time) -> u32 {
+        let keeps_places = self.load.waiting > 0 && now < self.grown_at + TURN_TIME;
+        let goes_first =
+            |peer: &LimitPeer| !keeps_places && has_waited_longer(peer.report.load, self.load);
+        let open = |peer: &LimitPeer| peer.report.load.open;
+        let taken = |peer: &LimitPeer| {
+            if goes_first(peer) {
+                peer.report.reserved
+            } else {
+                open(peer)
+            }
+        };
+        let left = places_left(limit, peers, taken);
+        // If each node gave all the missing places, most of them would stay unused.
+        let others = peers
+            .iter()
+            .filter(|peer| !goes_first(peer) && open(peer) > 0);
+        let missing = self.load.open.saturating_sub(left);
+        let own_part = missing.div_ceil(others.count() as u32 + 1);
+        left.max(self.load.open - own_part)
+            .min(places_left(limit, peers, open))
+    }
+
+    /// Takes the last turn when a client begins to wait, and again when a client of a node with a
+    /// later turn has waited longer.
+    fn update_turn(&mut self, me: MemberId, peers: &[LimitPeer]) {
+        let goes_first = |peer: &LimitPeer| {
+            peer.position() > queue_position(self.turn, me)
+                && has_waited_longer(peer.report.load, self.load)
+        };
+        let turn = if self.load.waiting == 0 {
+            0
+        } else if self.turn == 0 || peers.iter().any(goes_first) {
             let last = peers.iter().map(|peer| peer.report.turn).max();
-            self.turn = last.unwrap_or(0).saturating_add(1);
-            self.turn_began_at = None;
+            last.unwrap_or(0).saturating_add(1)
+        } else {
+            self.turn
+        };
+        if std::mem::replace(&mut self.turn, turn) != turn {
+            self.turn_advertised_at = None;
         }
     }
 
@@ -249,17 +303,34 @@ impl EndpointLimitAccount {
         before: Option<&LoadReport>,
         now: Option<&LoadReport>,
     ) -> bool {
-        let reserved = |report: Option<&LoadReport>| report.map_or(0, |report| report.reserved);
-        if before.is_none() {
-            now.is_some()
-        } else if self.own_limit.is_none() {
-            false
-        } else if reserved(now) > reserved(before) {
-            self.role == TrafficRole::Alone || self.load.waiting > 0
-        } else {
-            reserved(now) < reserved(before) && self.role == TrafficRole::Standby
-        }
+        let Some(before) = before else {
+            return now.is_some();
+        };
+        let now = now.copied().unwrap_or_default();
+        let has_given_up = held_places(&now) < held_places(before);
+        // A node with an earlier turn doesn't wait for this node's requests, so it has to learn of
+        // each place that this node takes.
+        self.is_limited()
+            && (held_places(&now) > held_places(before)
+                || now.reserved > before.reserved && self.load.waiting > 0
+                || has_given_up
+                    && (self.role == TrafficRole::Standby || self.is_awaited || self.is_removed))
     }
+}
+
+impl LimitPeer {
+    fn position(&self) -> (bool, u32, MemberId) {
+        queue_position(self.report.turn, self.id)
+    }
+}
+
+/// The most connections that the sender of a report can have.
+fn held_places(report: &LoadReport) -> u32 {
+    report.reserved.saturating_sub(report.requested)
+}
+
+fn places_left(limit: u32, peers: &[LimitPeer], taken: impl Fn(&LimitPeer) -> u32) -> u32 {
+    limit.saturating_sub(saturating_sum(peers.iter().map(taken)))
 }
 
 /// Whether the sender of a report about a backend needs the reservations of all other nodes: it has
@@ -268,7 +339,7 @@ fn sender_needs_peer_load_reports(report: &LoadReport) -> bool {
     report.load.open_and_waiting() > 0 || report.is_changing
 }
 
-/// The sort key of a node in the division of a connection limit. The nodes that queue for the limit
+/// The sort key of a node in the division of a connection limit. The nodes with waiting clients
 /// come first, in the order of their `turn`. Those with `turn` 0 follow.
 fn queue_position(turn: u32, node: MemberId) -> (bool, u32, MemberId) {
     (turn == 0, turn, node)

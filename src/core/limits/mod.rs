@@ -6,46 +6,48 @@
 //! *reservation*, which is never below its share or its open connections. Gossip would be too slow:
 //! each gossip exchange reaches only a few nodes.
 //!
-//! 1. From these numbers all nodes calculate the same fair division (`division`).
-//! 2. A share that is too large shrinks at once. The reservation follows after the next count.
-//! 3. A share that is too small grows into room that no other node has reserved, and only after the
-//!    node has advertised its own reservation for 350 ms (`account`). So if two nodes reserve the
-//!    same room, each receives the other's reservation before it opens a connection.
+//! 1. A node reserves what it needs: its open connections, places for its clients that have waited
+//!    longest, and a part of the unused room (`division`).
+//! 2. A share shrinks at once if it is too large, or if a client of another node has waited clearly
+//!    longer. The reservation follows after the next count.
+//! 3. A share grows only after the node has advertised its reservation for 350 ms (`account`). So if
+//!    two nodes reserve the same room, each receives the other's reservation before it opens a
+//!    connection. The node with the earlier *turn* gets the room.
 //! 4. The only node that gets new clients takes unreserved room without that wait. So a new holder
 //!    serves at once.
 //!
 //! While no node has a client at an address and no share changes, the nodes keep their shares and
 //! advertise nothing. The first report makes all nodes with a share advertise theirs again. A node
-//! that never does, such as a witness or one of version 0.6, has reserved nothing.
+//! that never does, such as a witness, has reserved nothing.
 //!
 //! The promise: while messages take less than 120 ms, the nodes that receive each other have no
 //! more connections than the limit. The exception are connections from the last 200 ms before a VIP
-//! moves, which the new holder may not have learned of. `tests/sim/limits` checks that. A node that
-//! is cut off from a backend doesn't count for it.
+//! moves, which the new holder may not have learned of. `tests/sim/limits` checks that. A node's
+//! connections don't count while it is silent, or while it gets no reply from a backend that answers
+//! this node (`replies`).
+//!
+//! The connections that a node has opened under a former name of a backend count like those of
+//! another node, for the first backend that has their address in the service now.
 
 mod account;
-mod daemons;
 mod division;
+mod nodes;
+mod replies;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::daemons::{
-    OldDaemonLoad, OldDaemonLoads, allot_shares_to_old_daemons, build_old_daemon_report,
-    shares_of_old_daemon, shares_of_running_daemon, shrink_shares_to_demand,
-};
-
 use self::account::{EndpointLimitAccount, LimitPeer, TrafficRole};
-use crate::event::{Effects, Output};
-use crate::local::{Context, NodeState};
-use crate::members::MemberWithVipEntry;
+use self::nodes::{ServiceNodes, nodes_by_service};
+use crate::local::NodeState;
 use crate::model::{
-    BackendLoads, BackendShare, BackendShares, Balance, EndpointId, LoadReports, MemberId,
-    ServiceId, ServiceSettings, Time, VipState,
+    BackendId, BackendLoads, BackendShare, BackendShares, Balance, EndpointId, LoadReport,
+    LoadReports, MemberId, ServiceId, ServiceSettings, Time,
 };
-use crate::services::{Backend, Endpoint};
+use crate::output::{Effects, Output};
+use crate::services::{Backend, CheckRun, Endpoint, Service};
 use crate::vip::VipInstance;
 
 /// How often the proxy's open connections and waiting clients at each backend are counted, for the
@@ -58,8 +60,12 @@ const SLOW_COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// advertisement, before it causes an extra one. With the default interval, a regular one comes in
 /// time.
 const REPORT_INTERVAL: Duration = Duration::from_millis(120);
+/// When a client has waited this long for a place, all nodes probe their connections to the backend.
+const LONG_WAIT: Duration = Duration::from_secs(1);
+/// How often those probes are repeated while clients wait.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// The most addresses of backends whose connection counts the nodes exchange. A report about one
-/// has some 12 bytes, and 31 at most. At further addresses, each node applies the whole limit by
+/// has some 20 bytes, and 52 at most. At further addresses, each node applies the whole limit by
 /// itself.
 const MOST_SHARED: usize = 500;
 
@@ -81,6 +87,8 @@ pub(crate) struct ConnectionLimits {
     /// The addresses of backends whose connection counts the nodes exchange: those that mean the
     /// same server on all nodes, as far as advertisements have room for them.
     shared: BTreeSet<EndpointId>,
+    /// The key in [`LoadReports`] of each account whose backend the file has.
+    configured: BTreeSet<u32>,
     has_limit: bool,
     /// A service has `leastconn` or may have a connection limit, so a change of its backends
     /// requires a rebuild of `accounts`. The value is stored, so that a health result needs no pass
@@ -97,21 +105,12 @@ pub(crate) struct ConnectionLimits {
     reports: LoadReports,
     advertised_at: Time,
     counted_at: Time,
+    may_probe_at: Time,
     /// A new count of the proxy's clients at the backends has arrived since the last decision.
     has_count: bool,
     /// The connection counts of this node or the reports of a member have changed since the shares
     /// of the limits were calculated.
     has_other_loads: bool,
-}
-
-/// The nodes that share the connection limits of one service's backends, and this node's role among
-/// them.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct ServiceNodes {
-    role: TrafficRole,
-    /// The other nodes that may have connections to the service's backends, each with whether it
-    /// gets new clients.
-    members: Vec<(MemberId, bool)>,
 }
 
 /// This node's share of the connection limit and its related state for each address of a backend,
@@ -154,6 +153,14 @@ impl ConnectionLimits {
             let load = loads.get(endpoint).copied().unwrap_or_default();
             self.has_other_loads |= load != account.load;
             account.record_load(load);
+        }
+    }
+
+    /// Records whether a backend has replied to a health check.
+    pub(crate) fn record_check(&mut self, backend: BackendId, run: &CheckRun<'_>) {
+        let endpoint = run.address.map(|address| EndpointId::new(address, backend));
+        if let Some(account) = endpoint.and_then(|endpoint| self.accounts.get_mut(&endpoint)) {
+            account.replies.record(run);
         }
     }
 
@@ -217,7 +224,8 @@ impl ConnectionLimits {
             || self.has_other_loads && has_role(TrafficRole::Alone);
         let mut counts = now >= self.next_connection_count_at();
         if is_listed || has_other_nodes || has_role(TrafficRole::Starting) {
-            let nodes = self.nodes_by_service(vips, &node.context(now));
+            let services = self.accounts.values().map(|account| account.service);
+            let nodes = nodes_by_service(services, vips, &node.context(now));
             if nodes != self.nodes {
                 self.nodes = nodes;
                 is_due = true;
@@ -234,7 +242,8 @@ impl ConnectionLimits {
     }
 
     /// Rebuilds `accounts`, so that it has an entry for each address of a backend with a connection
-    /// limit or with `leastconn`. Existing entries keep their state.
+    /// limit or with `leastconn`. Existing entries keep their state, and removed ones stay while they
+    /// may have connections.
     fn rebuild_accounts(&mut self, node: &NodeState, now: Time) {
         self.listed_at = now;
         self.follows_pools = node
@@ -256,15 +265,35 @@ impl ConnectionLimits {
                     }
                     let mut account = before.remove(&endpoint).unwrap_or_default();
                     account.service = settings.id;
+                    account.is_removed = false;
                     account.own_limit = limit.map(|limit| limit.try_into().unwrap_or(u32::MAX));
                     self.accounts.insert(endpoint, account);
-                    // A loopback address is another server on each machine.
-                    if !endpoint.address.ip().is_loopback() || node.settings.address.is_loopback() {
-                        shared.push((limit.is_none(), endpoint));
-                    }
+                    shared.push((limit.is_none(), endpoint));
                 }
             }
         }
+        self.configured = self
+            .accounts
+            .keys()
+            .map(|one| one.hash_for_advertisement())
+            .collect();
+        for (endpoint, mut account) in before {
+            let is_configured = node
+                .services
+                .backend(endpoint.backend)
+                .is_some_and(|(_, backend)| backend.has_endpoint(Some(endpoint.address)));
+            if !is_configured && account.report_without_share().reserved > 0 {
+                shared.push((account.own_limit.is_none(), endpoint));
+                account.is_removed = true;
+                account.own_limit = None;
+                account.share = BackendShare::default();
+                self.accounts.insert(endpoint, account);
+            }
+        }
+        // A loopback address is another server on each machine.
+        shared.retain(|(_, one)| {
+            !one.address.ip().is_loopback() || node.settings.address.is_loopback()
+        });
         // Limits come first, and otherwise the order of the file stays.
         shared.sort_by_key(|(has_no_limit, _)| *has_no_limit);
         shared.truncate(MOST_SHARED);
@@ -272,63 +301,64 @@ impl ConnectionLimits {
         self.has_limit = self.accounts.values().any(|one| one.own_limit.is_some());
     }
 
-    fn nodes_by_service(
-        &self,
-        vips: &[VipInstance],
-        context: &Context<'_>,
-    ) -> BTreeMap<ServiceId, ServiceNodes> {
-        let accounts = self.accounts.values();
-        let mut by_service: BTreeMap<ServiceId, Option<VipNodes>> =
-            accounts.map(|account| (account.service, None)).collect();
-        for vip in vips {
-            let nodes = VipNodes::of_vip(vip, context);
-            for service in &vip.settings().services {
-                if let Some(all) = by_service.get_mut(service) {
-                    let all = all.get_or_insert_default();
-                    all.serving.extend(&nodes.serving);
-                    all.replaced.extend(&nodes.replaced);
-                }
-            }
-        }
-        let services = by_service.into_iter();
-        services
-            .map(|(id, of_vips)| (id, ServiceNodes::new(of_vips.as_ref(), context)))
-            .collect()
-    }
-
     fn calculate_shares(&mut self, node: &NodeState, now: Time, effects: &mut Effects) {
         self.has_other_loads = false;
         self.reports.clear();
+        let mut former_names = self.connections_under_former_names(node);
         let mut shares = BackendShares::new();
         let mut peers = Vec::new();
+        let may_probe = now >= self.may_probe_at;
         let me = node.settings.me;
         for (endpoint, account) in &mut self.accounts {
-            if !self.shared.contains(endpoint) {
-                account.update_share(me, TrafficRole::Alone, &[], now);
-            } else if let Some(nodes) = self.nodes.get(&account.service) {
-                let key = endpoint.hash_for_advertisement();
+            let key = endpoint.hash_for_advertisement();
+            let server = endpoint.hash_of_server(account.service);
+            let nodes = self.nodes.get(&account.service);
+            let nodes = nodes.filter(|_| self.shared.contains(endpoint));
+            let role = nodes.map_or(TrafficRole::Alone, |nodes| nodes.role);
+            let members = nodes.map_or(&[][..], |nodes| &nodes.members);
+            let report = if account.is_removed {
+                Some(account.report_without_share()).filter(|report| report.reserved > 0)
+            } else {
                 peers.clear();
-                peers.extend(nodes.members.iter().filter_map(|&(id, serves)| {
-                    let reports = &node
-                        .members
-                        .get(id)?
-                        .advertisement()
-                        .extension
-                        .backend_loads;
-                    let report = reports.get(&key).copied().unwrap_or_default();
-                    Some(LimitPeer { id, serves, report })
+                peers.extend(members.iter().map(|&(id, serves)| {
+                    let report = reports_of(id, node).and_then(|reports| reports.get(&key));
+                    let report = report.copied().unwrap_or_default();
+                    LimitPeer { id, serves, report }
                 }));
-                let mut report = account.update_share(me, nodes.role, &peers, now);
-                let backend = node.services.backend(endpoint.backend);
-                if backend.is_some_and(|(_, backend)| is_cut_off_from(backend, nodes.role)) {
-                    // The connections can't even be closed, and would keep their places from the
-                    // nodes that reach the backend until `timeout.server`.
-                    account.give_up_share();
-                    report = None;
+                let counts =
+                    |one: &LimitPeer| one.id == me || members.iter().any(|(id, _)| *id == one.id);
+                peers.extend(
+                    former_names
+                        .remove(&server)
+                        .into_iter()
+                        .flatten()
+                        .filter(counts),
+                );
+                // These connections can't even be closed. They would keep their places from the
+                // nodes that reach the backend until `keepalive` ends them.
+                let is_cut_off = |silence| account.replies.has_replied_during(silence, now);
+                peers.retain(|peer| !peer.report.cut_off_for.is_some_and(is_cut_off));
+                let mut loads = peers
+                    .iter()
+                    .map(|peer| peer.report.load)
+                    .chain([account.load]);
+                if may_probe && loads.any(|load| load.longest_wait >= LONG_WAIT) {
+                    self.may_probe_at = now + PROBE_INTERVAL;
+                    effects.backends_to_probe.push(endpoint.backend);
                 }
+                account.update_share(me, role, &peers, now)
+            };
+            if nodes.is_some() {
+                let backend = node.services.backend(endpoint.backend);
+                let fails = backend.is_some_and(|(_, backend)| fails_here(backend, role));
+                let report = report.map(|report| LoadReport {
+                    server,
+                    cut_off_for: account.replies.silence(now).filter(|_| fails),
+                    ..report
+                });
                 let before = node.backend_loads.get(&key);
                 let is_repeated = report.is_some_and(|report| report.is_changing);
-                let is_overdue = account.own_limit.is_some()
+                let is_overdue = account.is_limited()
                     && now >= self.advertised_at + REPORT_INTERVAL
                     && (is_repeated || before != report.as_ref());
                 effects.advertise_now |=
@@ -339,10 +369,36 @@ impl ConnectionLimits {
                 shares.insert(*endpoint, account.share);
             }
         }
+        self.accounts
+            .retain(|_, one| !one.is_removed || one.report_without_share().reserved > 0);
         if shares != self.shares {
             self.shares = shares;
             effects.push(Output::BackendSharesChanged);
         }
+    }
+
+    /// The connections of all nodes to backends that this node's file doesn't have, by
+    /// [`LoadReport::server`]. Another node can also have a later name than this one.
+    fn connections_under_former_names(&self, node: &NodeState) -> BTreeMap<u32, Vec<LimitPeer>> {
+        let mut by_server = BTreeMap::<_, Vec<_>>::new();
+        let mut add = |server, id, report| {
+            let serves = false;
+            by_server
+                .entry(server)
+                .or_default()
+                .push(LimitPeer { id, serves, report });
+        };
+        for (endpoint, account) in self.accounts.iter().filter(|(_, one)| one.is_removed) {
+            let server = endpoint.hash_of_server(account.service);
+            add(server, node.settings.me, account.report_without_share());
+        }
+        for (id, member) in node.members.iter() {
+            let reports = member.advertisement().extension.backend_loads.iter();
+            for (_, report) in reports.filter(|(key, _)| !self.configured.contains(key)) {
+                add(report.server, id, *report);
+            }
+        }
+        by_server
     }
 
     /// Puts this node's latest connection counts and reservations into its advertisements, and
@@ -360,9 +416,17 @@ impl ConnectionLimits {
         }
     }
 
+    /// How much of its limit the cluster uses at each backend that has one.
+    pub(crate) fn observe(&self, services: &[Service]) -> BTreeMap<BackendId, LimitUse> {
+        let backends = services.iter().flat_map(Service::backends);
+        backends
+            .filter_map(|backend| Some((backend.id(), self.usage_of(backend)?)))
+            .collect()
+    }
+
     /// How much of a backend's connection limit the cluster uses, summed over the backend's
     /// addresses. `None` if no address of the backend has a limit.
-    pub(crate) fn usage_of(&self, backend: &Backend) -> Option<LimitUse> {
+    fn usage_of(&self, backend: &Backend) -> Option<LimitUse> {
         let mut sum = None::<LimitUse>;
         for account in endpoints_of(backend).filter_map(|endpoint| self.accounts.get(&endpoint)) {
             if let Some(limit) = account.limit {
@@ -375,70 +439,13 @@ impl ConnectionLimits {
     }
 }
 
-/// The nodes that get the clients of one or several VIPs, and the former holders whose connections
-/// no longer count against the backends' limits.
-#[derive(Debug, Default)]
-struct VipNodes {
-    /// The nodes that get new clients. This node can be one of them.
-    serving: BTreeSet<MemberId>,
-    /// The silent holders whose VIP another node has taken over.
-    replaced: BTreeSet<MemberId>,
+fn reports_of(member: MemberId, node: &NodeState) -> Option<&LoadReports> {
+    let advertisement = node.members.get(member)?.advertisement();
+    Some(&advertisement.extension.backend_loads)
 }
 
-impl VipNodes {
-    fn of_vip(own: &VipInstance, context: &Context<'_>) -> Self {
-        let Context { now, members, .. } = *context;
-        let mut nodes = Self::default();
-        let holds = own.state() == VipState::Active;
-        if holds || own.gets_clients() {
-            nodes.serving.insert(context.me);
-        }
-        let terms = members.holders(own.id()).map(|holder| holder.vip.term);
-        let latest_term = terms.chain(holds.then(|| own.term())).max();
-        for MemberWithVipEntry { id, member, vip } in members.advertising_vip(own.id()) {
-            let holds = vip.state == VipState::Active;
-            if holds && !member.is_alive(now) && Some(vip.term) < latest_term {
-                nodes.replaced.insert(id);
-            } else if holds || vip.serves {
-                nodes.serving.insert(id);
-            }
-        }
-        nodes
-    }
-}
-
-impl ServiceNodes {
-    /// Determines which nodes share the connection limits of a service. `of_vips` has the nodes
-    /// that serve the service's VIPs. It is `None` for a service without a VIP, whose clients can
-    /// arrive at any node.
-    fn new(of_vips: Option<&VipNodes>, context: &Context<'_>) -> Self {
-        let serves = |id, is_leaving: bool| match of_vips {
-            Some(nodes) => nodes.serving.contains(&id),
-            None => !is_leaving,
-        };
-        let mut members = Vec::new();
-        for (id, member) in context.members.iter() {
-            let is_replaced = of_vips.is_some_and(|nodes| nodes.replaced.contains(&id));
-            if member.may_have_connections(context.now) && !is_replaced {
-                members.push((id, serves(id, member.advertisement().leaving)));
-            }
-        }
-        let role = if !context.node.readiness.is_gossip_synced() {
-            TrafficRole::Starting
-        } else if !serves(context.me, context.node.stop.is_some()) {
-            TrafficRole::Standby
-        } else if members.iter().any(|(_, serves)| *serves) {
-            TrafficRole::OneOfSeveral
-        } else {
-            TrafficRole::Alone
-        };
-        Self { role, members }
-    }
-}
-
-/// Whether this node can't reach a backend, so that its connections there don't count for the
-/// backend's limit.
-fn is_cut_off_from(backend: &Backend, role: TrafficRole) -> bool {
+/// Whether a backend has failed often enough that this node may give its places up.
+fn fails_here(backend: &Backend, role: TrafficRole) -> bool {
     if role == TrafficRole::Standby {
         // The VIP leaves a holder without backends within seconds. The next holder needs the room
         // at once.

@@ -9,8 +9,8 @@ use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
-use crate::members::Members;
 use crate::model::{FileGeneration, Time};
+use chinthe_election::members::Members;
 
 /// For how many configuration files a node remembers the generation (logical age), besides its own
 /// file. The age of an older file is unknown.
@@ -24,8 +24,7 @@ type Digest = [u8; 8];
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ConfigGenerations {
-    /// The digest of this node's configuration file. `None` in the saved state of a daemon of
-    /// version 0.6.0.
+    /// The digest of this node's configuration file. `None` until it is first recorded.
     own: Option<Digest>,
     /// The digests and generations of the known configuration files, the newest first. Empty until
     /// some node reloads a changed file.
@@ -72,7 +71,7 @@ impl ConfigGenerations {
         self.known != before
     }
 
-    fn generation_of(&self, file: Digest) -> Option<u32> {
+    pub(super) fn generation_of(&self, file: Digest) -> Option<u32> {
         let known = self.known.iter().find(|one| one.file == file);
         known.map(|one| one.generation)
     }

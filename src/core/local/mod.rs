@@ -1,32 +1,40 @@
 //! The state that all VIPs of a node share. Their state machines read it, and only the core changes
 //! it.
 
+mod fence;
 mod files;
+mod input;
+mod observation;
 mod readiness;
 mod results;
 mod transfers;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use self::fence::FenceTimer;
 pub(crate) use self::files::ConfigGenerations;
+pub use self::input::NodeInput;
+pub use self::observation::{ClusterObservation, NodeObservation};
 pub(crate) use self::readiness::Readiness;
 pub(crate) use self::results::{
     IndicatorResults, IndicatorSample, IndicatorStreak, REPETITION_TIME,
 };
+pub use self::transfers::Transfers;
 
 use self::readiness::ReadinessFacts;
 use self::transfers::ConnectionSyncWait;
-use crate::election::quorum::Quorum;
-use crate::event::{Effects, Output};
-use crate::members::{Member, Members, Roster};
 use crate::model::timing::Timing;
 use crate::model::{
     AdminState, LoadReports, MemberId, Overrides, Resignation, ServiceSettings, Settings, Time,
-    VipSettings,
+    VipSettings, splitmix64,
 };
+use crate::output::{Effects, Output};
 use crate::path_checks::PathCheckResults;
 use crate::services::{Peers, Service, Services};
+use chinthe_election::members::{Member, Members, NodeRecord, Roster};
+use chinthe_election::quorum::Quorum;
 
 /// The longest time that a stopping node waits for connections to end.
 const LONGEST_STOP: Duration = Duration::from_secs(30);
@@ -92,16 +100,14 @@ pub(crate) struct NodeState {
     pub(crate) results: IndicatorResults,
     /// The sequence number of the last advertisement.
     pub(crate) sequence: u64,
-    /// When the fence, the packet filter that silences a hung node, starts to drop the packets of a
-    /// held VIP unless this node extends the time. With several VIPs, the earliest such time.
-    pub(crate) fence_closes_at: Time,
+    pub(crate) fence: FenceTimer,
     /// A guard process has started and takes orders.
     pub(crate) guard_runs: bool,
     /// When this node last released a VIP.
     pub(crate) released_at: Option<Time>,
     pub(crate) stop: Option<Stop>,
     /// An upgrade is starting a new daemon that may hold no VIP, so this one hands its VIPs over;
-    /// see [`Input::BecomesWitness`](crate::Input::BecomesWitness).
+    /// see [`NodeInput::BecomesWitness`](crate::NodeInput::BecomesWitness).
     pub(crate) becomes_witness: bool,
     /// Until when a node whose messages this version can't read counts as running.
     pub(crate) other_version_until: Time,
@@ -120,7 +126,7 @@ impl NodeState {
             timing,
             vip_count: vips.len(),
             started_at: now,
-            roster: Roster::new(&settings, now),
+            roster: Roster::new(settings.cluster(), now),
             members: Members::default(),
             quorum: settings
                 .voters
@@ -138,7 +144,7 @@ impl NodeState {
             paths: PathCheckResults::default(),
             results: IndicatorResults::default(),
             sequence: 0,
-            fence_closes_at: now,
+            fence: FenceTimer::closing_at(now),
             guard_runs: true,
             released_at: None,
             stop: None,
@@ -153,15 +159,15 @@ impl NodeState {
     /// because each VIP stores its own.
     pub(crate) fn reload(&mut self, mut settings: Settings, now: Time) -> Vec<VipSettings> {
         let timing = settings.timing();
-        if timing != self.timing && !self.is_fenced(now) {
+        if timing != self.timing && !self.fence.is_closed(now) {
             // Other times need a new guard, which opens the fence for the new duration.
-            self.fence_closes_at = now + timing.fence_open_time();
+            self.fence.open_until(now + timing.fence_open_time());
         }
         if let Some((quorum, voters)) = self.quorum.as_mut().zip(settings.voters.clone()) {
             quorum.reload(voters, timing, now);
         }
         self.files.record_own_config(settings.config);
-        self.roster.reload_configured_nodes(&settings);
+        self.roster.reload_configured_nodes(settings.cluster());
         self.services.reload(&settings);
         self.readiness.reload(settings.expected_peers, timing);
         self.vip_count = settings.vips.len();
@@ -171,20 +177,20 @@ impl NodeState {
         vips
     }
 
-    /// Updates the roster (the list of the cluster's nodes) from the members' advertisements, and
-    /// removes expired members. Returns whether the roster has changed.
+    /// Updates the [`Roster`] from the members' advertisements, and removes expired members.
+    /// Returns whether the roster has changed.
     pub(crate) fn update_roster(&mut self, now: Time, effects: &mut Effects) -> bool {
         let recipients = self.roster.recipients().len();
-        let has_changed = self.roster.update(&self.members, &self.settings, now);
+        let has_changed = self
+            .roster
+            .update(&self.members, self.settings.cluster(), now);
         // A new recipient gets this node's state at once.
         effects.advertise_now |= self.roster.recipients().len() > recipients;
         for member in self.members.remove_expired(&self.roster, now) {
-            for service in &mut self.services.list {
-                service.remove_member_verdicts(member);
-            }
+            self.services.remove_member_verdicts(member);
             self.roster.mark_changed();
             effects.push(Output::MemberRemoved { member });
-            effects.wakes_all_vips = true;
+            effects.wake_all_vips();
         }
         if has_changed {
             effects.push(Output::RosterChanged);
@@ -192,18 +198,25 @@ impl NodeState {
         has_changed
     }
 
-    /// Updates what depends on time and on other nodes: the weights of backends in slow start, the
-    /// backends that only other nodes reach, and whether this node is ready and may vote.
-    pub(crate) fn update_services_and_readiness(&mut self, now: Time, effects: &mut Effects) {
+    /// Continues the slow starts, and finds the backends that only other nodes reach.
+    pub(crate) fn update_services(&mut self, now: Time, effects: &mut Effects) {
+        self.services.update(now, effects);
+        let peers = Peers {
+            members: &self.members,
+            file: self.settings.config,
+            now,
+        };
+        self.services.update_lost_backends(peers, effects);
+    }
+
+    /// Decides whether this node is ready, and whether it may vote.
+    pub(crate) fn update_readiness(&mut self, now: Time, effects: &mut Effects) {
         let Self {
             members,
             services,
             transfers,
             ..
         } = self;
-        services.update(now, effects);
-        let file = self.settings.config;
-        services.update_lost_backends(Peers { members, file, now }, effects);
         transfers.update_pending_members(members, now);
         let facts = ReadinessFacts {
             listening: services.are_listening(),
@@ -226,17 +239,53 @@ impl NodeState {
             self.services.start_sweep(effects);
         }
         effects.revision += u64::from(was_ready != self.is_ready());
-        effects.wakes_all_vips |= ineligibility != self.readiness.ineligibility();
+        effects.wake_all_vips_if(ineligibility != self.readiness.ineligibility());
         let can_vote = self.voting_begins_at().is_some_and(|at| now >= at);
         if std::mem::replace(&mut self.can_vote, can_vote) != can_vote {
             effects.publish_node_change();
         }
     }
 
+    /// Records that the guard has installed the fence, which closes at the first of `hold_ends`.
+    pub(crate) fn record_fence_installed(&mut self, hold_ends: impl Iterator<Item = Time>) {
+        hold_ends.for_each(|end| self.fence.close_by(end));
+    }
+
+    pub(crate) fn record_guard_runs(&mut self, runs: bool, effects: &mut Effects) {
+        self.guard_runs = runs;
+        effects.advertise_now = true;
+    }
+
+    /// Applies the operators' overrides to this node and its backends.
+    pub(crate) fn apply_overrides(&mut self, now: Time, effects: &mut Effects) {
+        self.admin_state = self.overrides.node_state(&self.settings.name, now);
+        self.services.apply_overrides(&self.overrides, now, effects);
+        let backends = self.services.iter().flat_map(Service::backends);
+        let drained = backends.filter(|backend| backend.admin_state() != AdminState::Ready);
+        let sum = drained.fold(0, |sum, backend| sum ^ splitmix64(backend.id().0));
+        effects.advertise_now |= std::mem::replace(&mut self.drained_backends, sum) != sum;
+    }
+
+    /// Records what a member's gossip says about the cluster's nodes.
+    pub(crate) fn record_gossip(
+        &mut self,
+        member: MemberId,
+        admin: Option<SocketAddr>,
+        absent: Vec<(MemberId, NodeRecord)>,
+        wall_clock: u64,
+        now: Time,
+    ) {
+        self.roster.record_admin_address(member, admin);
+        for (id, record) in absent {
+            self.roster
+                .record_absence_reported_by_peer(id, record, wall_clock, now);
+        }
+    }
+
     /// Records that a node of an incompatible version has sent a message that this version can't
     /// read. That node counts as running for a little more than five advertisement intervals, the
     /// longest pause between its messages.
-    pub(crate) fn record_message_of_incompatible_version(&mut self, now: Time) {
+    fn record_message_of_incompatible_version(&mut self, now: Time) {
         self.other_version_until = now + self.timing.interval * 5 + OTHER_VERSION_MARGIN;
     }
 
@@ -261,7 +310,7 @@ impl NodeState {
             .iter()
             .flat_map(|(_, member)| member.silence_deadlines());
         timeouts
-            .chain([self.fence_closes_at, self.other_version_until])
+            .chain([self.fence.closes_at(), self.other_version_until])
             .chain(self.voting_begins_at())
             .chain(self.results.deadlines())
             .chain(self.earliest_rebalance_time())
@@ -281,6 +330,11 @@ impl NodeState {
         if let Some(quorum) = &mut self.quorum {
             quorum.record_resignation(self.settings.me, resignation.vip, resignation.term);
         }
+    }
+
+    /// Whether as many other nodes run as the configuration names.
+    pub(crate) fn do_all_peers_run(&self, now: Time) -> bool {
+        self.members.alive_or_suspect(now).count() >= self.settings.expected_peers
     }
 
     pub(crate) fn has_same_config(&self, member: &Member) -> bool {
@@ -324,7 +378,7 @@ impl NodeState {
     }
 
     /// Records a signal to stop. A second signal ends the wait for draining connections at once.
-    pub(crate) fn record_stop_request(&mut self, now: Time) {
+    fn record_stop_request(&mut self, now: Time) {
         let stop = self.stop.get_or_insert(Stop {
             since: now,
             cuts_at: now + LONGEST_STOP,
@@ -336,11 +390,5 @@ impl NodeState {
 
     pub(crate) fn is_ready(&self) -> bool {
         self.readiness.ineligibility().is_none() && self.stop.is_none()
-    }
-
-    /// Whether the fence, a packet filter, blocks this node's VIPs, because the node has sent no
-    /// beacon (multicast advertisement) for too long.
-    fn is_fenced(&self, now: Time) -> bool {
-        now >= self.fence_closes_at
     }
 }

@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::event::{Effects, Output};
-use crate::members::{Member, Members};
 use crate::model::{Indicator, IndicatorId, IndicatorReport, Time, Verdict};
+use crate::output::{Effects, Output};
 use crate::services::{CheckResult, Services};
+use chinthe_election::members::{Member, Members};
 
 /// The most results of indicators (checks, services, gateways and so on) that one advertisement
 /// contains.

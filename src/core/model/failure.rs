@@ -52,6 +52,10 @@ pub enum CheckFailure {
     /// Any other error.
     #[strum(to_string = "other")]
     Other,
+    /// The server has refused the TLS handshake, as it does if it has no algorithm in common with the
+    /// check.
+    #[strum(to_string = "no TLS: the server refuses the handshake")]
+    TlsRefused,
 }
 
 impl CheckFailure {
@@ -59,8 +63,17 @@ impl CheckFailure {
     pub fn kind(&self) -> FailureKind {
         match self {
             Self::Command(CommandFailure::Timeout(_)) => FailureKind::Timeout,
+            Self::TlsRefused => FailureKind::Tls,
             other => other.into(),
         }
+    }
+
+    /// Whether the backend's program has sent nothing. A refusal can come from a firewall.
+    pub(crate) fn is_silence(&self) -> bool {
+        matches!(
+            self.kind(),
+            FailureKind::Timeout | FailureKind::Unreachable | FailureKind::Refused
+        )
     }
 
     /// Whether the health check got a reply, but not the expected one: a wrong HTTP status, a wrong
@@ -111,6 +124,11 @@ pub enum CommandFailure {
     /// The checked file can't be read.
     #[strum(to_string = "the file can't be read: {0}")]
     Unreadable(String),
+    /// The checked process is not among those that the daemon may see.
+    #[strum(
+        to_string = "`hidepid` of /proc hides other users' processes, so the check can't find `{0}`"
+    )]
+    Hidden(String),
 }
 
 /// The last lines of a command's output, as one short line without control characters.

@@ -3,47 +3,8 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use strum::{IntoStaticStr, VariantArray};
 
-/// The result of a backend's health checks on one node.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Default,
-    Serialize,
-    Deserialize,
-    IntoStaticStr,
-    VariantArray,
-)]
-#[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case")]
-pub enum Verdict {
-    /// There is no result yet.
-    #[default]
-    Unknown,
-    /// The first check succeeded, or the last `rise` checks did.
-    Up,
-    /// The first check failed, or the last `fall` checks did.
-    Down,
-}
-
-impl Verdict {
-    /// Whether the verdict is `Up`; `None` if it is unknown.
-    pub fn is_up(self) -> Option<bool> {
-        (self != Self::Unknown).then_some(self == Self::Up)
-    }
-
-    /// The verdict's name in status, logs and metrics.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
+use super::Verdict;
 
 /// An address that the lookup of a backend's name has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,40 +1,11 @@
-//! Ids of nodes, VIPs, services, backends and checks.
-//!
-//! An id is the hash of a name (`wire::ids`). It is the same on every node, and stays the same
-//! after a reload.
+//! The ids of backends, their addresses, and checks.
 
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-/// The id of a node of the cluster: the hash of its name.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
-)]
-pub struct MemberId(pub u64);
-
-/// The id of a VIP (virtual IP): the hash of its name.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
-)]
-pub struct VipId(pub u64);
-
-impl VipId {
-    /// The second id of a VIP, which stands for the addresses that a reload adds while this node
-    /// holds the VIP. The guard process acquires these addresses like a separate VIP, under the
-    /// second id (R22 of `PROTOCOL.md`). Applied to the second id, the function returns the first
-    /// one.
-    #[must_use]
-    pub const fn id_for_added_addresses(self) -> Self {
-        Self(!self.0)
-    }
-}
-
-/// The id of a `[[service]]`: the hash of its name.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
-)]
-pub struct ServiceId(pub u64);
+use super::{ServiceId, splitmix64};
 
 /// The id of a backend of one service. A backend with the same name in another service has another
 /// id.
@@ -46,26 +17,6 @@ pub struct BackendId(pub u64);
 /// The id of a `[[check]]`: the hash of its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CheckId(pub u64);
-
-/// Identifies one address and port of a service in messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct PortId(pub u32);
-
-impl PortId {
-    /// Hashes the service's id, the address and the port, so that all nodes get the same id.
-    pub fn new(service: ServiceId, address: SocketAddr) -> Self {
-        let ip = match address.ip() {
-            IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
-            IpAddr::V6(ip) => ip.to_bits(),
-        };
-        let parts = [(ip >> 64) as u64, ip as u64, address.port().into()];
-        Self(
-            parts
-                .into_iter()
-                .fold(splitmix64(service.0), |sum, part| splitmix64(sum ^ part)) as u32,
-        )
-    }
-}
 
 /// One address of one backend. Several backends of a service can have the same address, for example
 /// a database server as a replica and as the primary.
@@ -88,17 +39,32 @@ impl EndpointId {
         Self { address, backend }
     }
 
+    /// The range of the endpoints of all backends at `address`.
+    pub fn all_at(address: SocketAddr) -> RangeInclusive<Self> {
+        Self::new(address, BackendId(0))..=Self::new(address, BackendId(u64::MAX))
+    }
+
     /// A 32-bit hash of the backend's id and address, which stands for this endpoint in
     /// advertisements. It is the same on all nodes and in all versions.
     pub fn hash_for_advertisement(self) -> u32 {
-        let ip = match self.address.ip() {
-            IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
-            IpAddr::V6(ip) => ip.to_bits(),
-        };
-        let parts = [(ip >> 64) as u64, ip as u64, self.address.port().into()];
-        let mix = |sum, part: u64| splitmix64(sum ^ part);
-        parts.into_iter().fold(splitmix64(self.backend.0), mix) as u32
+        hash_address(self.backend.0, self.address)
     }
+
+    /// A hash like [`hash_for_advertisement`](Self::hash_for_advertisement), of the backend's
+    /// `service` and address. It outlasts a renaming of the backend.
+    pub(crate) fn hash_of_server(self, service: ServiceId) -> u32 {
+        hash_address(service.0, self.address)
+    }
+}
+
+fn hash_address(id: u64, address: SocketAddr) -> u32 {
+    let ip = match address.ip() {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
+        IpAddr::V6(ip) => ip.to_bits(),
+    };
+    let parts = [(ip >> 64) as u64, ip as u64, address.port().into()];
+    let mix = |sum, part: u64| splitmix64(sum ^ part);
+    parts.into_iter().fold(splitmix64(id), mix) as u32
 }
 
 impl From<(SocketAddr, BackendId)> for EndpointId {
@@ -113,10 +79,15 @@ impl From<EndpointId> for (SocketAddr, BackendId) {
     }
 }
 
-/// The finalizer of `SplitMix64`: every bit of the result depends on every bit of the argument.
-pub(crate) fn splitmix64(bits: u64) -> u64 {
-    let bits = bits.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    bits ^ (bits >> 31)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hash_of_an_endpoint_is_the_same_in_all_versions() {
+        let hashes = ["192.0.2.1:80", "[2001:db8::1]:80"].map(|address| {
+            EndpointId::new(address.parse().unwrap(), BackendId(1)).hash_for_advertisement()
+        });
+        assert_eq!(hashes, [0x77f7_6c94, 0x18f6_7a73]);
+    }
 }

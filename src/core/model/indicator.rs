@@ -3,9 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use serde::{Deserialize, Serialize};
-
-use crate::model::{Cause, CheckId, PortId, ServiceId, Tracked, Verdict, VipId, splitmix64};
+use crate::model::{Cause, CheckId, IndicatorId, PortId, ServiceId, Tracked, VipId, splitmix64};
 
 /// A pass/fail test that each node runs on itself in the same way. The nodes compare their results
 /// to choose the holder of a VIP.
@@ -25,11 +23,6 @@ pub enum Indicator {
     /// The `[[check]]` passes.
     Check(CheckId),
 }
-
-/// Identifies an [`Indicator`] (a pass/fail test that each node runs on itself) in messages. The id
-/// is the same on every node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct IndicatorId(pub u32);
 
 impl Indicator {
     /// The indicator's id in messages: a hash of its kind and of the VIP, address, service or check
@@ -66,36 +59,6 @@ impl From<Tracked> for Indicator {
         match tracked {
             Tracked::Service(service) => Self::Service(service),
             Tracked::Check(check) => Self::Check(check),
-        }
-    }
-}
-
-/// A node's result of one indicator (a pass/fail test that each node runs on itself), as sent in
-/// its advertisement. The ages are in microseconds, and stop growing after 71 minutes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IndicatorReport {
-    /// The test that this result belongs to.
-    pub id: IndicatorId,
-    /// Whether the test passes or fails, after the thresholds `rise` and `fall` are applied.
-    pub verdict: Verdict,
-    /// The number that a `[[check]]` has read from its file; `None` for other tests.
-    pub number: Option<i16>,
-    /// For how many microseconds the node has had this result, without a run of the test that
-    /// contradicts it.
-    pub age: u32,
-    /// How many microseconds ago the latest run of the test began. `None` unless that run confirms
-    /// the result.
-    pub run_age: Option<u32>,
-}
-
-impl IndicatorReport {
-    /// A copy of the report with its ages set to zero, so that a comparison of two reports finds
-    /// only real changes.
-    pub(crate) fn without_ages(&self) -> Self {
-        Self {
-            age: 0,
-            run_age: self.run_age.and(Some(0)),
-            ..*self
         }
     }
 }

@@ -6,7 +6,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::timing::Timing;
-use crate::model::{BackendId, Balance, CheckId, MemberId, ProxyHeader, ServiceId, VipId, Voters};
+use crate::model::{
+    BackendId, Balance, CheckId, ClusterSettings, MemberId, NamedNode, ProbeMethod, ProxyHeader,
+    ServiceId, VipId, Voters,
+};
 
 /// The settings of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,6 +26,8 @@ pub struct Settings {
     /// How long a starting node waits for the peers' gossip state, such as operator overrides. Zero
     /// if there can be no peers.
     pub sync_timeout: Duration,
+    /// How many overrides that have ended the node keeps, for the nodes that were off meanwhile.
+    pub kept_override_ends: usize,
     /// The first bytes of the configuration's digest. They show whether two nodes have the same
     /// configuration.
     pub config: [u8; 8],
@@ -55,52 +60,19 @@ pub struct Settings {
     pub checks: Vec<CheckSettings>,
 }
 
-/// How the configuration names a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum NamedNode {
-    /// An entry of `[cluster.nodes]`.
-    Listed {
-        /// The node's name.
-        name: String,
-        /// The node's address.
-        address: IpAddr,
-    },
-    /// An address in `seeds`.
-    SeedAddress(IpAddr),
-    /// A host name in `seeds`. It can resolve to several nodes.
-    SeedName(String),
-}
-
-impl NamedNode {
-    /// The node's IP address in the configuration file; `None` for a host name.
-    pub fn address(&self) -> Option<IpAddr> {
-        match self {
-            Self::Listed { address, .. } | Self::SeedAddress(address) => Some(*address),
-            Self::SeedName(_) => None,
-        }
-    }
-
-    /// Whether two entries of the configuration mean the same machine. In `[cluster.nodes]`, an
-    /// entry with another name or another address is another machine, which replaces the old one.
-    pub fn is_same_node(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::SeedAddress(_), _) | (_, Self::SeedAddress(_)) => {
-                self.address() == other.address()
-            }
-            _ => self == other,
-        }
-    }
-
-    /// Whether this entry is the seed with the host name `host`.
-    pub fn is_seed_name(&self, host: &str) -> bool {
-        matches!(self, Self::SeedName(name) if name == host)
-    }
-}
-
 /// The advertisement interval of a node without VIPs.
 const INTERVAL_WITHOUT_VIPS: Duration = Duration::from_secs(1);
 
 impl Settings {
+    pub(crate) fn cluster(&self) -> ClusterSettings<'_> {
+        ClusterSettings {
+            me: self.me,
+            name: &self.name,
+            address: self.address,
+            named_nodes: &self.named_nodes,
+        }
+    }
+
     /// The basis of this node's election timers: the shortest advertisement interval of all its
     /// VIPs, and `hang_timeout`.
     pub(crate) fn timing(&self) -> Timing {
@@ -122,8 +94,9 @@ pub struct ServiceSettings {
     pub name: String,
     /// The service's backends, in the order of the configuration file.
     pub backends: Vec<BackendSettings>,
-    /// How long connections continue on a node from which their VIP has moved.
-    pub drain_timeout: Duration,
+    /// How long connections continue on a node from which their VIP has moved. Without a value
+    /// they continue until another [`DrainLimit`](crate::DrainLimit) ends them.
+    pub drain_timeout: Option<Duration>,
     /// How the backends share the clients.
     pub balance: Balance,
     /// The service relays UDP datagrams instead of TCP connections.
@@ -173,7 +146,7 @@ pub struct BackendSettings {
     /// if it gets its whole share at once.
     pub slow_start: Duration,
     /// The backend has an agent check (HAProxy's `agent-check`), so
-    /// [`Input::Advised`](crate::Input::Advised) can arrive.
+    /// [`HealthInput::AgentReported`](crate::HealthInput::AgentReported) can arrive.
     pub has_agent: bool,
     /// The health check has `type = "none"`.
     pub has_no_check: bool,
@@ -195,7 +168,7 @@ pub struct BackendSettings {
 pub enum BackendAddress {
     /// A fixed IP address and port.
     Fixed(SocketAddr),
-    /// A DNS name. [`Input::Resolved`](crate::Input::Resolved) delivers its addresses.
+    /// A DNS name. [`HealthInput::Resolved`](crate::HealthInput::Resolved) delivers its addresses.
     Name(String),
 }
 
@@ -264,8 +237,9 @@ pub struct VipSettings {
     /// The addresses for the path checks of `local_ports`, in which nodes connect to these ports as
     /// a client does; `None` if there are no such checks.
     pub path_check: Option<PathCheckSettings>,
-    /// How long the connections at `local_ports` continue on a node from which the VIP has moved.
-    pub drain_timeout: Duration,
+    /// How long the connections at `local_ports` continue on a node from which the VIP has moved. Without a value
+    /// they continue until another [`DrainLimit`](crate::DrainLimit) ends them.
+    pub drain_timeout: Option<Duration>,
     /// All eligible nodes serve the VIP's clients, not only its holder: `active = "all"`.
     pub is_all_active: bool,
     /// With `active = "all"`, a node gets a share of the clients only after a test has shown that
@@ -300,7 +274,7 @@ impl VipSettings {
 
     /// Whether any connections should continue on the old holder after a planned move.
     pub(crate) fn drains_after_move(&self) -> bool {
-        self.has_service() || self.has_local_ports() && !self.drain_timeout.is_zero()
+        self.has_service() || self.has_local_ports() && self.drain_timeout != Some(Duration::ZERO)
     }
 }
 
@@ -336,16 +310,6 @@ pub enum Placement {
     Address,
     /// The VIPs are spread evenly over the nodes.
     Spread,
-}
-
-/// How a node makes sure that the addresses of a silent holder are free.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ProbeMethod {
-    /// The node sends ARP or ND probes for the address, and these have to stay unanswered.
-    Arp,
-    /// The node waits until the longest possible hold and the address's lifetime in the kernel have
-    /// expired. This is for networks that don't pass probes.
-    Timeout,
 }
 
 /// A service or check that a VIP tracks: its health changes the node's priority or eligibility for

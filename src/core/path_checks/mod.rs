@@ -4,14 +4,16 @@
 //! `path_check_plan.rs` chooses the checks, the driver runs them, and `results` derives what
 //! their outcomes mean.
 
+mod input;
 mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-pub use self::results::PathCheckResults;
+pub use self::input::PathInput;
 pub(crate) use self::results::{HoldResult, OwnRole};
+pub use self::results::{PathCheckResults, PathObservation};
 
 use crate::model::{
     FailureKind, Holder, ListenerState, Listeners, MemberId, PathCheckSettings, PortId, ServiceId,
@@ -225,7 +227,7 @@ pub struct ClientActivity {
     pub served: BTreeSet<PortId>,
     /// How long ago this node served a client from another machine at any port of an address, on a
     /// new or an old connection. Filled only for the addresses at which no path check gets an
-    /// answer: [`Core::unreachable_held_addresses`](crate::Core::unreachable_held_addresses).
+    /// answer: [`Vips::unreachable_held_addresses`](crate::Vips::unreachable_held_addresses).
     pub last_served: BTreeMap<IpAddr, Duration>,
 }
 
@@ -280,4 +282,25 @@ pub fn listening_addresses_at(
         .iter()
         .filter(has_ip)
         .map(move |at| SocketAddr::new(ip, at.port()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_is_only_at_the_vip_unless_it_has_a_wildcard_listener_or_the_kernel_forwards_it() {
+        let at_vip = SocketAddr::from(([192, 0, 2, 69], 80));
+        let is_only_at_vip = |listener, is_forwarded| {
+            let settings = PathCheckSettings {
+                listen: vec![listener],
+                listeners: vec![listener],
+                is_forwarded,
+            };
+            settings.is_only_at_vip(at_vip)
+        };
+        assert!(is_only_at_vip(at_vip, false));
+        assert!(!is_only_at_vip(wildcard(at_vip), false));
+        assert!(!is_only_at_vip(at_vip, true));
+    }
 }

@@ -8,11 +8,11 @@ use super::{
     ClientActivity, Host, PathCheckOutcome, PathToCheck, PlannedPathCheck, Source, VIP_INTERVAL,
     Way,
 };
-use crate::members::Members;
 use crate::model::{
-    FailureKind, Holder, ListenerState, MemberId, PathCheckFindings, PortId, PortReachability,
-    Time, Verdict, VipId,
+    FailureKind, Holder, ListenerState, Listeners, MemberId, PathCheckFindings, PortId,
+    PortReachability, Time, Verdict, VipId,
 };
+use chinthe_election::members::Members;
 
 /// A token bucket decides whether a node is *busy*, that is, has more clients than a path check
 /// would bring. Each client connection adds [`VIP_INTERVAL`] to the bucket, and it drains in real
@@ -103,6 +103,17 @@ impl PathCheckEntry {
     }
 }
 
+/// This node's path checks at one moment, as plain values for reports.
+#[derive(Debug, Clone)]
+pub struct PathObservation {
+    /// The path and the outcome of each check that has a result.
+    pub outcomes: Vec<(PathToCheck, PathCheckOutcome)>,
+    /// The checks that only a firewall fails, each with whether clients are seen at its port.
+    pub blocked: Vec<(PathToCheck, bool)>,
+    /// The ports of this node that are in an unusual state.
+    pub listeners: Listeners,
+}
+
 /// This node's path checks (test connections to VIPs, other nodes and backends), their latest
 /// results, and what the node advertises because of them.
 #[derive(Debug, Clone, Default)]
@@ -131,6 +142,20 @@ pub struct PathCheckResults {
 }
 
 impl PathCheckResults {
+    pub(crate) fn observe(&self) -> PathObservation {
+        let blocked = self.checks_blocked_by_firewall();
+        PathObservation {
+            outcomes: self
+                .outcomes()
+                .map(|(path, outcome)| (*path, outcome))
+                .collect(),
+            blocked: blocked
+                .map(|(path, has_clients)| (*path, has_clients))
+                .collect(),
+            listeners: self.host.listeners.clone(),
+        }
+    }
+
     /// The path and the outcome of each check that has a result.
     pub fn outcomes(&self) -> impl Iterator<Item = (&PathToCheck, PathCheckOutcome)> {
         self.entries
@@ -213,12 +238,6 @@ impl PathCheckResults {
     /// works.
     pub fn needs_served_ports_report(&self) -> bool {
         !self.failing_ports.is_subset(&self.abilities.served_ports)
-    }
-
-    /// Whether the local program at this TCP port has bound a VIP, and not all addresses.
-    pub fn listens_only_at_vip(&self, port: u16) -> bool {
-        let mut states = self.host.listeners.0.iter();
-        states.any(|(at, state)| (at.port(), *state) == (port, ListenerState::OnlyAtVip))
     }
 
     /// Records the proxy's report about its clients: their number, and the ports and addresses at

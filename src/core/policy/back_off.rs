@@ -33,8 +33,7 @@ struct VipLossCounts {
     count: u32,
     /// How often this node has handed the VIP to the member since the member last held it.
     offers: u32,
-    /// How often this node, as a failing holder, has handed the VIP to the member although the
-    /// member's ports had failed the path checks during its last hold.
+    /// How often this node has escaped to the member despite the member's [marks](super::marks).
     tries: u32,
     latest: Time,
 }
@@ -70,19 +69,14 @@ impl FailbackBackOff {
         self.last_holder
     }
 
-    /// Records that this failing holder hands the VIP to `member`, although that member's ports
-    /// failed the path checks during its last hold. The next such try is delayed.
-    pub(super) fn record_retry_of_failed_holder(&mut self, member: MemberId) {
+    /// Records an escape to the marked `member`. The next such try is delayed.
+    pub(super) fn record_try(&mut self, member: MemberId) {
         let losses = self.losses.entry(member).or_default();
         losses.tries = losses.tries.saturating_add(1);
     }
 
-    /// Resets the count of tries for each member that `has_no_mark` selects. These are the members
-    /// whose failed path checks from an earlier hold no longer count.
-    pub(super) fn reset_retries_of_recovered_members(
-        &mut self,
-        has_no_mark: impl Fn(MemberId) -> bool,
-    ) {
+    /// Resets the count of tries for each member that `has_no_mark` selects.
+    pub(super) fn reset_tries(&mut self, has_no_mark: impl Fn(MemberId) -> bool) {
         for (id, losses) in &mut self.losses {
             if has_no_mark(*id) {
                 losses.tries = 0;
@@ -90,10 +84,9 @@ impl FailbackBackOff {
         }
     }
 
-    /// The earliest time at which this failing holder may hand the VIP to `member`, whose ports
-    /// failed the path checks during its last hold. The first try happens at once. The second waits
-    /// for 30 s after the member has lost the VIP, and each further one twice as long.
-    pub(super) fn next_retry_of_failed_holder_at(&self, member: MemberId) -> Time {
+    /// The earliest time for an escape to the marked `member`. The first try happens at once. The
+    /// second waits for 30 s after the member has lost the VIP, and each further one twice as long.
+    pub(super) fn next_try_at(&self, member: MemberId) -> Time {
         match self.losses.get(&member) {
             Some(losses) if losses.tries > 0 => {
                 losses.latest + exponential_delay(FIRST_DELAY, losses.tries)
@@ -122,13 +115,12 @@ impl FailbackBackOff {
         after_losses.max(exponential_delay(FIRST_RETRY, losses.offers))
     }
 
-    /// The earliest time at which a holder whose ports don't answer may try `member` as the next
-    /// holder (a speculative move).
+    /// The earliest time for a speculative move to `member`.
     ///
-    /// A member whose own ports failed during its last hold (`is_marked`) waits for
-    /// `time_for_others` and then for its back-off, 30 s at least. `time_for_others` is how long
-    /// the speculative moves to all other nodes take. The back-off follows that time, so that a
-    /// program which needs more than the grace period can start on the last node.
+    /// A marked member waits for `time_for_others` and then for its back-off, 30 s at least.
+    /// `time_for_others` is how long the speculative moves to all other nodes take. The back-off
+    /// follows that time, so that a program which needs more than the grace period can start on the
+    /// last node.
     pub(super) fn speculative_move_due_at(
         &self,
         member: MemberId,

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::back_off::FailbackBackOff;
 use super::comparison::FailureComparison;
 use super::faults::{SETTLING_TIME, VipIndicators};
+use super::lead::{LeadOverHolder, Standing};
 use super::neighbours::NeighbourReachability;
 use super::path_checks::PathCheckPolicy;
 use super::ports::RESTART_TIME;
@@ -18,15 +19,14 @@ use super::priority::{
     Candidacy, PriorityContribution, base_priority_after_move, current_contribution,
     effective_priority,
 };
-use super::standings::{LeadOverHolder, Standing};
-use crate::election::{self, OwnCandidacy, Rank};
-use crate::event::Output;
 use crate::local::{Context, IndicatorSample};
-use crate::members::{Member, MemberWithVipEntry};
 use crate::model::{
     ADDRESS_OWNER, Cause, Fitness, Indicator, LinkState, Mac, MemberId, OverrideStamp, Placement,
     Time, Tracked, VipId, VipSettings, VipState, splitmix64,
 };
+use crate::output::Output;
+use chinthe_election::members::{Member, MemberWithVipEntry};
+use chinthe_election::{OwnCandidacy, Rank};
 
 /// How long after an operator's `move` the hand-over skips `preempt_delay` and the back-off. A
 /// later hand-over is an ordinary failback.
@@ -103,8 +103,7 @@ pub(crate) struct Disadvantage {
     awaits_proof: bool,
 }
 
-/// This node's combined state for a group of VIPs that have to be held by the same node. A VIP
-/// without a group has the default.
+/// This node's combined state for a [group](super::group). A VIP without a group has the default.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Group {
     /// This node isn't eligible for one of the group's VIPs.
@@ -113,10 +112,9 @@ pub(super) struct Group {
     pub(super) lacks_network: bool,
     /// This node can have only some addresses of one of the group's VIPs.
     pub(super) is_partial: bool,
-    /// How many ports of the group failed the path checks during this node's last hold, although no
-    /// present fault explains that. See [`Fitness::hidden_faults`].
-    pub(super) hidden_faults: u8,
-    /// The node that holds the group's first VIP, its leader.
+    /// See [`Fitness::faults_from_marks`].
+    pub(super) faults_from_marks: u8,
+    /// The node that holds the group's leader.
     pub(super) holder: Option<MemberId>,
 }
 
@@ -269,7 +267,7 @@ impl Candidate {
         context: &Context<'_>,
     ) -> Option<Output> {
         let other_holder =
-            election::best_living_holder(context.members, self.settings.id, context.now);
+            chinthe_election::best_living_holder(context.members, self.settings.id, context.now);
         let holder = match state {
             VipState::Active => Some(context.me),
             VipState::Initialize | VipState::Backup => other_holder.map(|other| other.id),
@@ -312,7 +310,7 @@ impl Candidate {
         };
         self.back_off.prune_vip_loss_counts(is_in_service, now);
         // A holder has no mark during its try, so only the advertisement of a backup counts.
-        self.back_off.reset_retries_of_recovered_members(|id| {
+        self.back_off.reset_tries(|id| {
             let vip = members.advertised_vip_entry(id, self.settings.id);
             vip.is_some_and(|vip| vip.state == VipState::Backup && !vip.is_marked)
         });
@@ -327,7 +325,10 @@ impl Candidate {
     /// that this node has and one of them doesn't.
     fn update_failures_that_peers_lack(&mut self, context: &Context<'_>) {
         let mut found = Disadvantage::default();
-        for other in context.members.eligible(self.settings.id, context.now) {
+        for other in context
+            .members
+            .eligible_until_dead(self.settings.id, context.now)
+        {
             let comparison = self.compare_with(other.member, context);
             if comparison.has_more_faults() {
                 found.has_more_faults = true;
@@ -364,19 +365,19 @@ impl Candidate {
         }
         self.path.record_own_faults(&with_holder.proven_faults);
         // A marked node keeps one fault for each such port only as a backup.
-        let hidden_faults = if is_holder {
+        let faults_from_marks = if is_holder {
             0
         } else {
             let marks = &self.path.marks;
-            let own = marks.count_unexplained_failures(&self.indicators, context);
-            own.max(self.group.hidden_faults)
+            let own = marks.count_faults(&self.indicators, context);
+            own.max(self.group.faults_from_marks)
         };
         let points = self
             .tracked_contributions(context)
             .map(|(_, part)| part.points());
         self.fitness = Fitness {
             faults: self.count_faults(context),
-            hidden_faults,
+            faults_from_marks,
             has_extra_fault: with_holder.own.faults > 0,
             has_extra_failed_check: with_holder.own.has_failed_check,
             has_older_file: self.has_older_config_than_holder(context),
@@ -393,22 +394,10 @@ impl Candidate {
     /// Whether this node ranks lower because its configuration file is older than that of the VIP's
     /// last holder.
     fn has_older_config_than_holder(&self, context: &Context<'_>) -> bool {
-        let Context {
-            now, members, node, ..
-        } = *context;
-        let Some(holders_file) = self.file_of_last_holder else {
-            return false;
-        };
-        if !node.files.is_older(node.settings.config, holders_file) {
-            return false;
-        }
-        if self.moved_to == Some(context.me) {
-            // An operator who names a node accepts its file.
-            return false;
-        }
-        // A node of version 0.6.0 knows no generation, and would order the nodes differently.
-        let mut running = members.alive_or_suspect(now);
-        running.all(|(_, member)| member.advertisement().extension.newest_generation > 0)
+        let node = context.node;
+        let is_older = |holders_file| node.files.is_older(node.settings.config, holders_file);
+        // An operator who names a node accepts its file.
+        self.file_of_last_holder.is_some_and(is_older) && self.moved_to != Some(context.me)
     }
 
     /// How many faults this node has for the VIP, such as a silent gateway, a closed port, or a
@@ -551,7 +540,7 @@ impl Candidate {
 
     pub(crate) fn begin_hold(&mut self, context: &Context<'_>) {
         self.standings.clear();
-        let is_try = self.fitness.hidden_faults > 0;
+        let is_try = self.fitness.faults_from_marks > 0;
         let tried_by = self.back_off.last_holder().filter(|_| is_try);
         self.path.begin_hold(tried_by, &self.indicators, context);
     }
@@ -562,9 +551,9 @@ impl Candidate {
     pub(crate) fn record_hand_over(&mut self, to: MemberId, context: &Context<'_>) {
         self.back_off.record_hand_over(to, context.now);
         let successor = context.members.advertised_vip_entry(to, self.settings.id);
-        let is_marked = successor.is_some_and(|vip| vip.fitness.hidden_faults > 0);
+        let is_marked = successor.is_some_and(|vip| vip.fitness.faults_from_marks > 0);
         if is_marked && matches!(self.lead_of(to), LeadOverHolder::Escape(_)) {
-            self.back_off.record_retry_of_failed_holder(to);
+            self.back_off.record_try(to);
         }
         for indicator in &self.disadvantage.indicators {
             if let Indicator::Listener(address) = indicator {
@@ -577,16 +566,15 @@ impl Candidate {
         self.candidacy.effective_priority
     }
 
-    /// Whether the VIP belongs to a group and isn't its first VIP (the leader), so that it goes
-    /// wherever the leader goes.
+    /// Whether the VIP belongs to a [group](super::group) and isn't its leader.
     pub(super) fn follows_group_leader(&self) -> bool {
         self.settings
             .leader
             .is_some_and(|leader| leader != self.settings.id)
     }
 
-    /// The node that has to hold this VIP because it holds the first VIP (the leader) of the VIP's
-    /// group. `None` for the leader itself, without a group, or while the leader has no holder.
+    /// The node that has to hold this VIP because it holds the group's leader. `None` for the
+    /// leader itself, without a group, or while the leader has no holder.
     pub(super) fn holder_of_group_leader(&self) -> Option<MemberId> {
         if self.follows_group_leader() {
             self.group.holder

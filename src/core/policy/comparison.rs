@@ -9,9 +9,9 @@ use std::time::Duration;
 use super::faults::VipIndicators;
 use super::priority::current_contribution;
 use crate::local::{Context, IndicatorStreak, REPETITION_TIME};
-use crate::members::Member;
 use crate::model::{Indicator, Verdict, VipSettings};
 use crate::services::CheckResult;
+use chinthe_election::members::Member;
 
 /// How long a service has to fail on this node and pass on another before that counts, if the other
 /// node has had failed or late health checks itself in the last five minutes.

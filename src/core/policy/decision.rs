@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use super::candidate::Candidate;
 use super::comparison::{FailureComparison, Failures};
-use super::standings::LeadOverHolder;
-use crate::election::Rank;
+use super::lead::LeadOverHolder;
 use crate::local::Context;
-use crate::members::MemberWithVipEntry;
 use crate::model::{
     ADDRESS_OWNER, Cause, HandOverRefusal, Holder, MemberId, Reason, Time, VipState,
 };
+use chinthe_election::Rank;
+use chinthe_election::members::MemberWithVipEntry;
 
 /// The holder's decision about its VIP: to keep it, or to hand it over to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,16 +47,16 @@ pub(crate) fn decide_hand_over(
     if own.follows_group_leader() {
         return choice.hand_over_to_group_holder();
     }
-    if let Some(decision) = choice.hand_over_after_own_failure() {
+    if let Some(decision) = choice.escape() {
         return decision;
     }
-    if let Some(decision) = choice.hand_back_if_ports_fail_again() {
+    if let Some(decision) = choice.end_failed_try() {
         return decision;
     }
     if let Some(decision) = choice.move_speculatively() {
         return decision;
     }
-    if let Some(decision) = choice.return_to_better_node() {
+    if let Some(decision) = choice.fail_back() {
         return decision;
     }
     choice.keep_vip()
@@ -102,8 +102,8 @@ impl<'a> HandOverChoice<'a> {
         hand_over_to(&able.unwrap_or(first), cause)
     }
 
-    /// Hands a VIP of a group to the node that holds the group's first VIP (its leader). This node
-    /// keeps the VIP while no other candidate holds the leader, or while that one isn't ready.
+    /// Hands a VIP of a [group](super::group) to the node that holds its leader. This node keeps
+    /// the VIP while no other candidate holds the leader, or while that one isn't ready.
     fn hand_over_to_group_holder(&self) -> Decision {
         let Some(leader) =
             self.best_candidate(|other| self.own.holder_of_group_leader() == Some(other.id))
@@ -120,14 +120,12 @@ impl<'a> HandOverChoice<'a> {
         hand_over_to(&leader, Cause::Group)
     }
 
-    /// Decides on an *escape*: a hand-over because a check or other measurement is proven to fail
-    /// on the holder and to pass on a better node. Unlike a failback, an escape isn't delayed by
-    /// the successor's earlier losses of the VIP. `None` if no escape is due.
-    fn hand_over_after_own_failure(&self) -> Option<Decision> {
+    /// Decides on an [escape](LeadOverHolder::Escape). Unlike a failback, it isn't delayed by the
+    /// successor's earlier losses of the VIP. `None` if no escape is due.
+    fn escape(&self) -> Option<Decision> {
         let Context { node, now, .. } = *self.context;
         let next = self.best_candidate(|other| {
-            self.own_failure_as_hand_over_cause(other).is_some()
-                && self.why_hand_over_after_failure_waits(other).is_none()
+            self.cause_of_escape(other).is_some() && self.why_escape_waits(other).is_none()
         })?;
         // The proof of a still better node is usually only a moment behind. Without this wait the VIP
         // would move twice.
@@ -138,15 +136,11 @@ impl<'a> HandOverChoice<'a> {
         {
             return Some(self.refuse_hand_over(&next, Reason::BetterNodeExpected));
         }
-        Some(hand_over_to(
-            &next,
-            self.own_failure_as_hand_over_cause(&next)?,
-        ))
+        Some(hand_over_to(&next, self.cause_of_escape(&next)?))
     }
 
-    /// The cause to report if the holder hands the VIP to `other` because of a proven failure of
-    /// its own (an *escape*). `None` if the holder has no such reason to hand it to `other`.
-    fn own_failure_as_hand_over_cause(&self, other: &MemberWithVipEntry<'_>) -> Option<Cause> {
+    /// The cause to report for an escape to `other`. `None` if the holder has no reason for one.
+    fn cause_of_escape(&self, other: &MemberWithVipEntry<'_>) -> Option<Cause> {
         match self.own.lead_of(other.id) {
             LeadOverHolder::Escape(Some(fault)) => Some(fault),
             // `preempt = false` stops each move for which only the priority speaks.
@@ -160,23 +154,19 @@ impl<'a> HandOverChoice<'a> {
         }
     }
 
-    /// Why a holder with a proven failure doesn't hand the VIP to the better candidate `other` yet.
-    /// `None` if the hand-over can happen now.
-    fn why_hand_over_after_failure_waits(&self, other: &MemberWithVipEntry<'_>) -> Option<Reason> {
-        let is_marked = other.vip.fitness.hidden_faults > 0;
-        if is_marked
-            && self.context.now < self.own.back_off.next_retry_of_failed_holder_at(other.id)
-        {
+    /// `None` if the escape to `other` can happen now.
+    fn why_escape_waits(&self, other: &MemberWithVipEntry<'_>) -> Option<Reason> {
+        let is_marked = other.vip.fitness.faults_from_marks > 0;
+        if is_marked && self.context.now < self.own.back_off.next_try_at(other.id) {
             return Some(Reason::FailedTry);
         }
         self.why_successor_not_ready(other)
     }
 
-    /// Hands the VIP back to the previous holder after a *failed try*: this node got the VIP
-    /// although its ports had failed the path checks in an earlier hold, and they fail again. The
-    /// previous holder gets the VIP despite its own fault, because it can serve clients. `None` if
-    /// that doesn't apply.
-    fn hand_back_if_ports_fail_again(&self) -> Option<Decision> {
+    /// Hands the VIP back after a *failed try*: this node got the VIP despite its
+    /// [marks](super::marks), and its ports fail again. The previous holder gets the VIP despite
+    /// its own fault, because it can serve clients. `None` if that doesn't apply.
+    fn end_failed_try(&self) -> Option<Decision> {
         let id = self.own.path.previous_holder_if_ports_fail_again()?;
         let previous = self.best_candidate(|other| other.id == id)?;
         // An address owner would take the VIP back at once, and a previous holder without a working
@@ -204,7 +194,7 @@ impl<'a> HandOverChoice<'a> {
                 && !port.lacks_backend_on(other.member)
         });
         // The node advertises only how many such ports are marked.
-        faultless.count() > other.vip.fitness.hidden_faults.into()
+        faultless.count() > other.vip.fitness.faults_from_marks.into()
     }
 
     /// Decides on a *speculative move*: no port of this holder answers the path checks and no
@@ -233,9 +223,8 @@ impl<'a> HandOverChoice<'a> {
         Some(hand_over_to(&next, Cause::PathFailed))
     }
 
-    /// The node that gets the VIP when no port of this holder answers (a speculative move). That is
-    /// the best node whose ports didn't fail during its own last hold. If there is none, it is the
-    /// node whose next try has been due for longest.
+    /// The destination of a [speculative move](Self::move_speculatively): the best node without a
+    /// mark, or else the node whose next try has been due for longest.
     fn speculative_destination(&self) -> Option<MemberWithVipEntry<'a>> {
         let is_due = |other: &MemberWithVipEntry<'_>| {
             self.context.now >= self.speculative_move_due_at(other)
@@ -250,8 +239,7 @@ impl<'a> HandOverChoice<'a> {
         })
     }
 
-    /// The earliest time at which a holder whose ports don't answer may hand the VIP to `other`, to
-    /// try whether it works there (a speculative move).
+    /// The earliest time for a speculative move to `other`.
     fn speculative_move_due_at(&self, other: &MemberWithVipEntry<'_>) -> Time {
         let own = self.own;
         let time_for_others =
@@ -260,9 +248,8 @@ impl<'a> HandOverChoice<'a> {
             .speculative_move_due_at(other.id, other.vip.is_marked, time_for_others)
     }
 
-    /// Whether a holder whose ports don't answer may try `other` as the next holder. It skips a
-    /// node that can't take over at once, has a failure that the holder doesn't have, or has a
-    /// fault at each port.
+    /// A speculative move skips a node that can't take over at once, has a failure that the holder
+    /// doesn't have, or has a fault at each port.
     fn may_get_speculative_move(&self, other: &MemberWithVipEntry<'_>) -> bool {
         let own = self.own;
         if other.vip.is_marked && !own.path.has_answered {
@@ -282,10 +269,10 @@ impl<'a> HandOverChoice<'a> {
         ports.any(|port| !port.fails_on(other.member))
     }
 
-    /// Decides on a *return* (failback): a hand-over from a working holder to a better node, or to
-    /// an equal one for `placement = "spread"`. An operator's `move` is a return without a delay.
+    /// Decides on a *failback*: a hand-over from a working holder to a better node, or to
+    /// an equal one for `placement = "spread"`. An operator's `move` is a failback without a delay.
     /// `None` if no node should get the VIP in this way.
-    fn return_to_better_node(&self) -> Option<Decision> {
+    fn fail_back(&self) -> Option<Decision> {
         if let Some(destination) = self.best_candidate(|other| self.own.moved_to == Some(other.id))
             && !destination.vip.fitness.is_destination
         {
@@ -319,8 +306,7 @@ impl<'a> HandOverChoice<'a> {
         is_better && self.own.may_fail_back_to(other, self.context)
     }
 
-    /// Why this working holder doesn't hand the VIP to the better candidate `other` yet (a
-    /// failback). `None` if the hand-over can happen now.
+    /// `None` if the failback to `other` can happen now.
     fn why_failback_waits(&self, other: &MemberWithVipEntry<'_>) -> Option<Reason> {
         let Context { node, now, .. } = *self.context;
         if self.own.is_move_ordered_to(other.id, now) {
@@ -347,14 +333,13 @@ impl<'a> HandOverChoice<'a> {
     /// reason.
     fn keep_vip(&self) -> Decision {
         let waiting = self.best_candidate(|other| {
-            self.own_failure_as_hand_over_cause(other).is_some()
-                || self.has_unconfirmed_own_failure(other)
+            self.cause_of_escape(other).is_some() || self.has_unconfirmed_own_failure(other)
         });
         let Some(waiting) = waiting else {
             return Decision::Keep(None);
         };
         let own_rank = self.own.rank(self.context);
-        let is_proven = self.own_failure_as_hand_over_cause(&waiting).is_some();
+        let is_proven = self.cause_of_escape(&waiting).is_some();
         if !is_proven
             && Rank::of_member(&waiting)
                 .compare_without_tie_breakers(own_rank)
@@ -363,7 +348,7 @@ impl<'a> HandOverChoice<'a> {
             // The proof would move nothing.
             return Decision::Keep(None);
         }
-        let reason = if let Some(reason) = self.why_hand_over_after_failure_waits(&waiting) {
+        let reason = if let Some(reason) = self.why_escape_waits(&waiting) {
             reason
         } else if self.compare_with(&waiting).awaits_minute {
             Reason::Unsteady
@@ -389,7 +374,7 @@ impl<'a> HandOverChoice<'a> {
     /// The other nodes that are candidates for the VIP, and whose advertisements arrive in time.
     fn alive_candidates(&self) -> impl Iterator<Item = MemberWithVipEntry<'a>> {
         let Context { members, now, .. } = *self.context;
-        let candidates = members.candidates(self.own.settings.id, now);
+        let candidates = members.responsive_backups(self.own.settings.id, now);
         candidates.filter(move |other| other.member.is_alive(now))
     }
 
@@ -400,12 +385,7 @@ impl<'a> HandOverChoice<'a> {
         let seconds = match self.own.failback_delay(other, now) {
             Some(delay) if delay.reason == reason => delay.until.since(now).as_secs() + 1,
             _ if reason == Reason::FailedTry => {
-                self.own
-                    .back_off
-                    .next_retry_of_failed_holder_at(other.id)
-                    .since(now)
-                    .as_secs()
-                    + 1
+                self.own.back_off.next_try_at(other.id).since(now).as_secs() + 1
             }
             _ => 0,
         };

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use super::candidate::Candidate;
 use super::priority::{Candidacy, PriorityContribution};
-use crate::guard::record_and_count_recent;
 use crate::local::Context;
-use crate::members::MemberWithVipEntry;
 use crate::model::{AdminState, Cause, Indicator, LinkState, Reason, Time, Tracked, Verdict};
 use crate::services::Service;
+use chinthe_election::guard::record_and_count_recent;
+use chinthe_election::members::MemberWithVipEntry;
 
 /// How long a node isn't eligible after the kernel has refused the address, or another program has
 /// removed it repeatedly.
@@ -80,7 +80,9 @@ impl Candidate {
 
     /// Whether another eligible node can have both the IPv4 and the IPv6 addresses of the VIP.
     fn can_another_have_all_addresses(&self, context: &Context<'_>) -> bool {
-        let mut others = context.members.eligible(self.settings.id, context.now);
+        let mut others = context
+            .members
+            .eligible_until_dead(self.settings.id, context.now);
         others.any(|other| other.member.is_responsive(context.now) && !other.vip.fitness.is_partial)
     }
 
@@ -122,7 +124,7 @@ impl Candidate {
             return true;
         }
         // A node that is still a candidate will complete the proof, or lose the backends itself.
-        let mut candidates = members.candidates(self.settings.id, now);
+        let mut candidates = members.responsive_backups(self.settings.id, now);
         candidates.any(|other| node.has_same_config(other.member))
     }
 

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::local::{Context, IndicatorStreak};
-use crate::members::Member;
 use crate::model::{
     Indicator, IndicatorId, PortId, ServiceId, ServiceSettings, Tracked, VipId, VipSettings,
 };
 use crate::path_checks::port_id_at_node;
+use chinthe_election::members::Member;
 
 /// How far apart two nodes can notice a shared fault of a gateway, a route, a listener, or a port
 /// with `active = "all"`. They measure each about once a second.

@@ -3,8 +3,8 @@
 //! Each VIP keeps its own election, with its own probes and votes. Two rules join them:
 //!
 //! * A node that can't hold one VIP of a group is a candidate for none.
-//! * Only the group's *leader* moves because of faults, priorities or operators. The other VIPs are pinned
-//!   to the leader's holder.
+//! * Only the group's first VIP, its *leader*, moves because of faults, priorities or operators. The
+//!   other VIPs are pinned to the leader's holder.
 //!
 //! All VIPs of a group rank the nodes in the same order. So after a failure they go to the same
 //! node at the same time.
@@ -38,10 +38,7 @@ pub(crate) fn update_group_states(
         }
         if !vip.follows_group_leader() {
             group.holder = *holder;
-            group.hidden_faults = vip
-                .path
-                .marks
-                .count_unexplained_failures(&vip.indicators, context);
+            group.faults_from_marks = vip.path.marks.count_faults(&vip.indicators, context);
         }
     }
     for (vip, _) in vips {

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::faults::VipIndicators;
-use super::ports::PortState;
+use super::ports::{self, PortState};
 use crate::local::Context;
 use crate::model::{PortId, ServiceId};
 
@@ -19,9 +19,9 @@ use crate::model::{PortId, ServiceId};
 /// port.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(super) struct FailedPortMarks(BTreeMap<PortId, PortState>);
+pub(super) struct Marks(BTreeMap<PortId, PortState>);
 
-impl FailedPortMarks {
+impl Marks {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -41,8 +41,8 @@ impl FailedPortMarks {
         self.0.clear();
     }
 
-    /// Forgets all ports that failed while this node held the VIP, if one of them is repaired: the
-    /// firewall has opened it, or its program listens again. Returns whether that has happened.
+    /// Ends all marks if one marked port is repaired: the firewall has opened it, or its program
+    /// listens again. Returns whether that has happened.
     pub(super) fn clear_if_port_opened(
         &mut self,
         indicators: &VipIndicators,
@@ -70,8 +70,7 @@ impl FailedPortMarks {
         false
     }
 
-    /// The addresses of the ports that failed while this node held the VIP, and at which no program
-    /// listens.
+    /// The addresses of the marked ports at which no program listens.
     pub(super) fn missing_listeners(&self, indicators: &VipIndicators) -> Vec<SocketAddr> {
         let mut addresses = Vec::new();
         for port in &indicators.ports {
@@ -86,14 +85,24 @@ impl FailedPortMarks {
         addresses
     }
 
-    /// Counts the ports that failed while this node held the VIP, and that aren't known to be
-    /// closed or without a listener now. Each adds one fault to the node's rank. The other ports
-    /// count as faults already.
-    pub(super) fn count_unexplained_failures(
+    /// The addresses of the ports that failed while this node held the VIP, and that no path check at
+    /// the node's own address shows to answer again.
+    pub(super) fn unanswered(
         &self,
         indicators: &VipIndicators,
         context: &Context<'_>,
-    ) -> u8 {
+    ) -> Vec<SocketAddr> {
+        let marked = indicators
+            .ports
+            .iter()
+            .filter(|port| self.0.contains_key(&port.id));
+        let unanswered = marked.filter(|port| !ports::answers_at_own_address(port, context));
+        unanswered.map(|port| port.address).collect()
+    }
+
+    /// Counts the marked ports that aren't known to be closed or without a listener now. Each adds
+    /// one fault to the node's rank. The other ports count as faults already.
+    pub(super) fn count_faults(&self, indicators: &VipIndicators, context: &Context<'_>) -> u8 {
         let mut count: u8 = 0;
         for port in &indicators.ports {
             if self.0.contains_key(&port.id) && !port.fails_here(context) {

@@ -17,10 +17,11 @@
 //! | `comparison` | the indicators in which two nodes differ, and the proof |
 //! | `back_off` | how long a node waits that has lost the VIP repeatedly |
 //! | `neighbours` | whether this node is connected to the VIP's network |
+//! | `lead` | whether another candidate is behind the holder or ahead of it |
 //! | `candidate` | this node's faults, priority and rank |
 //! | `eligibility` | whether this node is eligible, and ready to be a successor |
-//! | `standings` | which candidates are better than the holder, and the delay of a return |
-//! | `decision` | the holder's moves: escape, speculative move and return |
+//! | `standings` | which candidates are better than the holder, and the delay of a failback |
+//! | `decision` | the holder's moves: escape, speculative move and failback |
 //! | `placement` | the distribution of VIPs over equal nodes |
 //! | `group` | VIPs that are held by the same node |
 //! | `order` | what the order means for operators: spares, `move` and `explain` |
@@ -32,6 +33,7 @@ mod decision;
 mod eligibility;
 mod faults;
 pub(crate) mod group;
+mod lead;
 mod marks;
 mod neighbours;
 mod order;

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::Output;
 use crate::local::Context;
 use crate::model::{ProbeMethod, Time, VipSettings};
+use crate::output::Output;
 
 /// How long another node has to reach a machine on the VIP's network while this node reaches none,
 /// before this node becomes ineligible. A node still reports such a machine for almost this long

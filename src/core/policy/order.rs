@@ -9,11 +9,11 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::priority::{base_priority_after_move, effective_priority};
-use crate::election::Rank;
-use crate::members::BLOCKED_INTERVALS;
 use crate::model::{
     Advertisement, Cause, MemberId, Reason, VipAdvertisement, VipId, VipSettings, VipState,
 };
+use chinthe_election::Rank;
+use chinthe_election::members::BLOCKED_INTERVALS;
 
 /// Why a VIP would not be served as well as now if some nodes were switched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -312,7 +312,7 @@ pub(crate) fn why_not_holder(
     id: MemberId,
     vip: &VipAdvertisement,
     holder: &VipAdvertisement,
-    file_allows_return: bool,
+    file_allows_failback: bool,
 ) -> (Reason, u16) {
     let refusal = holder.hand_over_refusal;
     if let Some(refusal) = refusal.filter(|refusal| refusal.candidate == id) {
@@ -335,7 +335,7 @@ pub(crate) fn why_not_holder(
         Ordering::Greater => {
             if counted.faults == theirs.faults && !vip.fitness.preempts {
                 Reason::NoPreempt
-            } else if !file_allows_return {
+            } else if !file_allows_failback {
                 Reason::OtherFile
             } else if refusal.is_some() {
                 Reason::NotFirst
@@ -407,8 +407,8 @@ mod tests {
     #[test]
     fn a_node_whose_only_flaw_is_a_mark_is_a_spare() {
         let result = without_holder(|nodes| {
-            nodes[NEXT].vips[0].fitness.hidden_faults = 1;
-            nodes[LAST].vips[0].fitness.hidden_faults = 2;
+            nodes[NEXT].vips[0].fitness.faults_from_marks = 1;
+            nodes[LAST].vips[0].fitness.faults_from_marks = 2;
         });
         assert_eq!(result, Ok(()));
     }
@@ -438,5 +438,16 @@ mod tests {
             without_holder(|nodes| nodes.iter_mut().for_each(fill)),
             Ok(())
         );
+    }
+
+    #[test]
+    fn a_backup_is_told_whether_its_priority_is_lower_than_the_holder_s_or_equal() {
+        let with = |effective_priority| VipAdvertisement {
+            effective_priority,
+            ..VipAdvertisement::default()
+        };
+        let reason = |own| why_not_holder(MemberId(2), &with(own), &with(100), true).0;
+        assert_eq!(reason(99), Reason::LowerPriority);
+        assert_eq!(reason(100), Reason::EqualPriority);
     }
 }

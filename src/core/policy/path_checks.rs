@@ -9,10 +9,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::faults::{VipIndicators, VipPort};
-use super::marks::FailedPortMarks;
+use super::marks::Marks;
 use super::ports::{self, GRACE, PortState, ResultThroughVip};
 use super::program_start::NotifyProgramStart;
-use crate::election;
 use crate::local::{Context, IndicatorSample};
 use crate::model::{
     Holder, Indicator, IndicatorId, ListenerState, MemberId, Time, Verdict, VipId, VipSettings,
@@ -71,7 +70,7 @@ pub(crate) struct PathCheckPolicy {
     /// The results of this node's path checks through the VIP while another node holds it.
     #[serde(skip)]
     pub(crate) view: Option<HoldResult>,
-    pub(super) marks: FailedPortMarks,
+    pub(super) marks: Marks,
     /// A fault of only this node, such as a silent gateway, that can be why its ports failed the
     /// path checks. When that fault ends, the failed ports in `marks` are forgotten.
     explained_by: Option<IndicatorId>,
@@ -203,11 +202,12 @@ impl PathCheckPolicy {
         is_holder: bool,
         context: &Context<'_>,
     ) {
-        let listeners = match election::best_living_holder(context.members, vip, context.now) {
-            Some(holder) => &holder.member.advertisement().extension.listeners,
-            None if is_holder => &context.node.paths.host.listeners,
-            None => return,
-        };
+        let listeners =
+            match chinthe_election::best_living_holder(context.members, vip, context.now) {
+                Some(holder) => &holder.member.advertisement().extension.listeners,
+                None if is_holder => &context.node.paths.host.listeners,
+                None => return,
+            };
         for port in &indicators.ports {
             match listeners.state_at(wildcard(port.address)) {
                 Some(ListenerState::OnlyAtVip) => {
@@ -402,6 +402,16 @@ impl PathCheckPolicy {
         indicators: &VipIndicators,
     ) -> Vec<SocketAddr> {
         self.marks.missing_listeners(indicators)
+    }
+
+    /// The addresses of the ports that failed while this node held the VIP, and that aren't known to
+    /// answer again.
+    pub(crate) fn failed_ports_without_answer(
+        &self,
+        indicators: &VipIndicators,
+        context: &Context<'_>,
+    ) -> Vec<SocketAddr> {
+        self.marks.unanswered(indicators, context)
     }
 
     /// The previous holder, if this node got the VIP although its ports had failed during its last

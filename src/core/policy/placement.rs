@@ -6,11 +6,11 @@
 //! numbers differ by at most one.
 
 use super::candidate::{Candidate, rendezvous_position};
-use super::standings::LeadOverHolder;
-use crate::election::Election;
+use super::lead::LeadOverHolder;
 use crate::local::Context;
-use crate::members::Member;
 use crate::model::{MemberId, VipId, VipState};
+use chinthe_election::Election;
+use chinthe_election::members::Member;
 
 /// A VIP with `placement = "spread"`: this node's candidacy for it, and its election.
 pub(crate) struct VipToRebalance<'a> {

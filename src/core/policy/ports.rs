@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::faults::{SETTLING_TIME, VipPort};
 use crate::local::{Context, IndicatorSample};
 use crate::model::{Indicator, ListenerState, Listeners, PortReachability, VipSettings};
+use crate::path_checks::port_id_at_node;
 
 /// How long a port has to fail its path checks before that counts against the node. Meanwhile the
 /// nodes check each other's ports again, which shows whether all of them have the failure.
@@ -54,6 +55,17 @@ impl PortState {
                 && listener == Some(ListenerState::Missing),
         }
     }
+}
+
+/// Whether another node's path check gets a connection to `port` at this node's own address. If only
+/// the VIP has a listener, a refusal passes that check, although it may come from a firewall.
+pub(super) fn answers_at_own_address(port: &VipPort, context: &Context<'_>) -> bool {
+    let paths = &context.node.paths;
+    let state = PortState::on_this_node(port, context);
+    let listens_at_node = port.own_id == Some(port_id_at_node(port.service, port.address))
+        && paths.host.listeners.state_at(port.address) != Some(ListenerState::OnlyAtVip);
+    let is_checked = paths.abilities.closed_ports.is_some();
+    listens_at_node && is_checked && !state.is_closed && !state.lacks_listener
 }
 
 /// What the path checks through the VIP show about one port of this node.
@@ -130,7 +142,7 @@ pub(super) fn sample_whether_port_is_reachable(
 /// Whether a port is open at the own address of another eligible node. Otherwise the firewalls may
 /// admit only clients, or only the VIP.
 pub(super) fn is_open_elsewhere(port: &VipPort, vip: &VipSettings, context: &Context<'_>) -> bool {
-    let mut others = context.members.eligible(vip.id, context.now);
+    let mut others = context.members.eligible_until_dead(vip.id, context.now);
     others.any(|other| {
         let theirs = other.member.advertisement();
         let listeners = &theirs.extension.listeners;

@@ -1,41 +1,17 @@
 //! The holder's view of the other candidates for its VIP: which of them is better, since when, and
-//! how long a return (failback) to it has to wait.
+//! how long a failback to it has to wait.
 
 use std::cmp::{Ordering, Reverse};
 
-use serde::{Deserialize, Serialize};
-
 use super::candidate::Candidate;
-use crate::election::Rank;
+use super::lead::{LeadOverHolder, Standing};
 use crate::local::Context;
-use crate::members::MemberWithVipEntry;
-use crate::model::{ADDRESS_OWNER, Cause, MemberId, Placement, Reason, Time};
-
-/// How another candidate compares with the VIP's holder, and since when the result has been the
-/// same. The delay of a failback counts from that time.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Standing {
-    pub(super) lead: LeadOverHolder,
-    pub(super) since: Time,
-}
-
-/// How another candidate for a VIP compares with the holder: worse, equal or better.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum LeadOverHolder {
-    Behind,
-    /// The candidate is as good as the holder. The holder wins such a tie.
-    Equal,
-    /// The candidate is better, and the holder has no confirmed failure. The candidate can get the
-    /// VIP by a failback, after its delay.
-    Ahead,
-    /// The candidate is better, and passes a check or other measurement that is confirmed to fail
-    /// on the holder. The value is the cause for the hand-over if the candidate has fewer faults,
-    /// and `None` if it only has a higher priority.
-    Escape(Option<Cause>),
-}
+use crate::model::{ADDRESS_OWNER, MemberId, Placement, Reason, Time};
+use chinthe_election::Rank;
+use chinthe_election::members::MemberWithVipEntry;
 
 /// A candidate that waits to get the VIP by a failback, with the end and the reason of its delay.
-pub(crate) struct DelayedReturn {
+pub(crate) struct DelayedFailback {
     pub(crate) member: MemberId,
     pub(crate) until: Time,
     pub(crate) reason: Reason,
@@ -54,7 +30,7 @@ impl Candidate {
         if !is_holding {
             return;
         }
-        for other in members.eligible(self.settings.id, now) {
+        for other in members.eligible_until_dead(self.settings.id, now) {
             let lead = self.compare_rank_with(&other, context);
             let since = match before.get(&other.id) {
                 Some(standing) if standing.lead == lead => standing.since,
@@ -85,12 +61,12 @@ impl Candidate {
             ..Rank::of_member(other)
         };
         if failure.is_none() {
-            // A mark prevents a return. But history never outweighs a measurement, so a mark keeps
+            // A mark prevents a failback. But history never outweighs a measurement, so a mark keeps
             // no VIP on a holder that has a fault or fails a tracked check.
             theirs.faults.0 = theirs
                 .faults
                 .0
-                .saturating_add(other.vip.fitness.hidden_faults);
+                .saturating_add(other.vip.fitness.faults_from_marks);
         } else {
             // An older file doesn't keep a node from replacing a holder that fails.
             theirs.has_older_file = Reverse(false);
@@ -151,7 +127,7 @@ impl Candidate {
         if self.moved_to == Some(other.id) && self.is_move_ordered_to(other.id, context.now) {
             return true;
         }
-        // A newer file doesn't prevent a return. An older one does, and so does one of unknown age.
+        // A newer file doesn't prevent a failback. An older one does, and so does one of unknown age.
         context.node.has_same_config(other.member)
             || context.node.has_older_config_than(other.member)
     }
@@ -163,7 +139,7 @@ impl Candidate {
         &self,
         other: &MemberWithVipEntry<'_>,
         now: Time,
-    ) -> Option<DelayedReturn> {
+    ) -> Option<DelayedFailback> {
         if self.is_move_ordered_to(other.id, now) || other.vip.effective_priority == ADDRESS_OWNER {
             return None;
         }
@@ -178,7 +154,7 @@ impl Candidate {
         if now >= until {
             return None;
         }
-        Some(DelayedReturn {
+        Some(DelayedFailback {
             member: other.id,
             until,
             reason,
@@ -190,10 +166,10 @@ impl Candidate {
     pub(crate) fn delayed_failbacks<'a>(
         &'a self,
         context: &Context<'a>,
-    ) -> impl Iterator<Item = DelayedReturn> + use<'a> {
+    ) -> impl Iterator<Item = DelayedFailback> + use<'a> {
         let context = *context;
         self.standings.iter().filter_map(move |(id, standing)| {
-            let may_get_return = match standing.lead {
+            let may_get_failback = match standing.lead {
                 LeadOverHolder::Ahead => true,
                 LeadOverHolder::Equal => {
                     self.settings.preempt_policy.placement == Placement::Spread
@@ -203,7 +179,7 @@ impl Candidate {
             let other = context
                 .members
                 .member_with_vip_entry(*id, self.settings.id)?;
-            if !may_get_return || !self.may_fail_back_to(&other, &context) {
+            if !may_get_failback || !self.may_fail_back_to(&other, &context) {
                 return None;
             }
             self.failback_delay(&other, context.now)

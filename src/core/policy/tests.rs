@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use super::{Candidate, Decision, VipIndicators, decide_hand_over};
-use crate::event::Effects;
 use crate::local::NodeState;
 use crate::model::*;
+use crate::output::Effects;
 use crate::path_checks::{ClientActivity, OwnRole};
 use crate::services::CheckRun;
 
@@ -41,6 +41,8 @@ struct Pair {
     node: NodeState,
     own: Candidate,
     peer: Advertisement,
+    /// A third node that sends the same advertisements as the peer.
+    twin: Option<MemberId>,
     is_holder: bool,
     now: Time,
 }
@@ -72,7 +74,7 @@ fn vip_settings() -> VipSettings {
             listeners: vec![wildcard(ADDRESS)],
             is_forwarded: false,
         }),
-        drain_timeout: Duration::ZERO,
+        drain_timeout: Some(Duration::ZERO),
         is_all_active: false,
         checks_spreading: false,
         spreads_by_source: false,
@@ -95,6 +97,7 @@ fn settings() -> Settings {
         address: [192, 0, 2, 1].into(),
         version: String::new(),
         sync_timeout: Duration::ZERO,
+        kept_override_ends: 500,
         config: [0; 8],
         voters: None,
         hang_timeout: Duration::from_secs(2),
@@ -142,13 +145,19 @@ impl Pair {
                 vips: vec![backup],
                 ..Advertisement::default()
             },
+            twin: None,
             is_holder: true,
             now,
         };
         pair.configure(|_| ());
         pair.own.link = Some(LinkState::Up);
         pair.own.reaches_gateway = Some(true);
-        pair.node.services.list[0].set_listening(true);
+        let service = pair.node.services[0].id();
+        pair.node
+            .services
+            .get_mut(service)
+            .unwrap()
+            .set_listening(true);
         pair.peer.abilities.closed_ports = Some([].into());
         pair.peer.findings.closed_ports = vec![(ME, Some([].into()))];
         pair.check_backend(true);
@@ -175,9 +184,15 @@ impl Pair {
             self.peer.sequence += 1;
             let (address, peer) = ([192, 0, 2, 2].into(), self.peer.clone());
             let incarnation = Incarnation::default();
+            if let Some(twin) = self.twin {
+                let address = [192, 0, 2, 3].into();
+                node.members
+                    .record_advertisement(twin, address, incarnation, peer.clone(), now);
+            }
             node.members
                 .record_advertisement(PEER, address, incarnation, peer, now);
-            node.update_services_and_readiness(now, effects);
+            node.update_services(now, effects);
+            node.update_readiness(now, effects);
             let role = OwnRole {
                 me: ME,
                 is_eligible: true,
@@ -326,7 +341,7 @@ impl Pair {
 
     fn mark_peer(&mut self) {
         self.backup().is_marked = true;
-        self.backup().fitness.hidden_faults = 1;
+        self.backup().fitness.faults_from_marks = 1;
     }
 
     fn become_backup(&mut self) {
@@ -432,8 +447,8 @@ fn a_lost_backend_costs_its_part_of_the_weight() {
     fn drain_first(pair: &mut Pair) {
         let target = OverrideTarget::Everywhere { backend: "first".into() };
         let stamp = OverrideStamp { milliseconds: 1, writer: ME };
-        let entry = Override { value: OverrideValue::State(AdminState::Drain), stamp, expires_unix_ms: None, expires_at: None };
-        pair.node.overrides.insert_if_newer(target, entry).unwrap();
+        let entry = Override::new(OverrideValue::State(AdminState::Drain), stamp);
+        pair.node.overrides.insert_if_newer(target, entry);
         pair.node.services.apply_overrides(&pair.node.overrides, pair.now, &mut Effects::default());
     }
     assert_rows(|pair| pair.own.priority(), &[
@@ -461,7 +476,7 @@ fn a_lost_backend_costs_its_part_of_the_weight() {
         ("it has another file", |pair| { pair.give_peer_other_file(&[]); lose_first(pair); }, 120),
         ("its views are missing after a reload", |pair| { lose_first(pair); pair.peer_sees([Unknown; 3]); }, 114),
         ("the backend is up again", |pair| { lose_first(pair); pair.check(BACKEND, true); }, 120),
-        ("it is down for the other node, too", |pair| { lose_first(pair); pair.peer_sees([Down, Up, Up]); }, 120),
+        ("it is down for the other node, too", |pair| { lose_first(pair); pair.peer_sees([Down, Up, Up]); }, 114),
         ("it has no check", |pair| pair.lose(BACKEND, |service| service.backends[0].has_no_check = true), 120),
         ("only this node tests its UDP port", |pair| pair.lose(BACKEND, |service| (service.is_udp, service.backends[0].has_indirect_check) = (true, true)), 120),
         ("another one is down everywhere", |pair| { lose_first(pair); pair.check(THIRD, false); pair.peer_sees([Up, Up, Down]); }, 110),
@@ -507,7 +522,7 @@ fn a_node_advertises_that_it_is_steady_for_a_backend_that_is_down_elsewhere() {
 
 #[test]
 #[rustfmt::skip]
-fn a_backup_gets_no_return_while_a_loss_may_still_cost_it_its_lead() {
+fn a_backup_gets_no_failback_while_a_loss_may_still_cost_it_its_lead() {
     fn fail_on_backup(pair: &mut Pair, milliseconds: u32) {
         pair.track_service(|_| ());
         pair.become_backup();
@@ -531,11 +546,6 @@ fn a_backup_ranks_lower_with_an_older_file_than_the_last_holder() {
         ("of unknown age", |pair| { pair.give_peer_other_file(&[1]); pair.become_backup(); }, false),
         ("the holder itself", |pair| pair.give_peer_other_file(&[0, 1]), false),
         ("the destination of a move", |pair| { pair.give_peer_other_file(&[0, 1]); pair.become_backup(); pair.order_move(ME); }, false),
-        ("beside a node of version 0.6.0", |pair| {
-            pair.give_peer_other_file(&[0, 1]);
-            pair.peer.extension.newest_generation = 0;
-            pair.become_backup();
-        }, false),
     ]);
 }
 
@@ -732,7 +742,7 @@ fn a_failing_holder_leaves_at_once() {
 
 #[test]
 #[rustfmt::skip]
-fn a_working_holder_returns_the_vip_slowly() {
+fn a_working_holder_fails_back_slowly() {
     fn promote(pair: &mut Pair) {
         pair.backup().effective_priority = 121;
     }
@@ -760,7 +770,7 @@ fn a_working_holder_returns_the_vip_slowly() {
         ("during preempt_delay", |pair| { delay(pair); pair.wait(19_000); }, Err(Some(Reason::PreemptDelay))),
         ("after it", |pair| { delay(pair); pair.wait(20_000); }, Ok(Cause::Priority)),
         ("a move doesn't wait", |pair| { delay(pair); pair.order_move(PEER); }, Ok(Cause::Moved)),
-        ("after 10 s a move is a return", |pair| { delay(pair); pair.order_move(PEER); pair.wait(10_000); }, Err(Some(Reason::PreemptDelay))),
+        ("after 10 s a move is a failback", |pair| { delay(pair); pair.order_move(PEER); pair.wait(10_000); }, Err(Some(Reason::PreemptDelay))),
         ("the back-off", lose_four_times, Err(Some(Reason::BackOff))),
         ("a drain ends its count", |pair| { lose_four_times(pair); pair.backup().ineligibility = Some(Cause::Drain); pair.wait(100); pair.backup().ineligibility = None; }, Ok(Cause::Priority)),
         ("the holder has lost a backend", lose_backend, Ok(Cause::Priority)),
@@ -776,4 +786,41 @@ fn a_working_holder_returns_the_vip_slowly() {
         ("an older file", |pair| { promote(pair); pair.give_peer_other_file(&[1, 0]); }, Err(None)),
         ("a file of unknown age", |pair| { promote(pair); pair.give_peer_other_file(&[]); }, Err(None)),
     ]);
+}
+
+#[test]
+fn a_failback_is_listed_as_delayed_only_for_a_better_node() {
+    let delayed = |priority| {
+        let mut pair = Pair::healthy();
+        pair.backup().effective_priority = priority;
+        pair.backup().fitness.preempt_delay = Duration::from_secs(600);
+        pair.wait(100);
+        let context = pair.node.context(pair.now);
+        let delays = pair.own.delayed_failbacks(&context);
+        delays
+            .map(|delay| (delay.member, delay.reason))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(delayed(121), [(PEER, Reason::PreemptDelay)]);
+    assert_eq!(delayed(119), []);
+}
+
+#[test]
+fn a_marked_node_is_tried_again_later_if_more_nodes_are_tried_before_it() {
+    let rounds_until_move = |twin: Option<MemberId>| {
+        let mut pair = Pair::healthy();
+        pair.twin = twin;
+        pair.mark_peer();
+        pair.wait(30_000);
+        for member in twin.into_iter().chain([PEER]) {
+            pair.own.back_off.record_hand_over(member, pair.now);
+        }
+        pair.fail_through_vip();
+        let moves = |_: &u32| {
+            pair.wait(100);
+            read_decision(&pair).is_ok()
+        };
+        (0..3000).find(moves).expect("the VIP moves")
+    };
+    assert!(rounds_until_move(Some(MemberId(3))) > rounds_until_move(None));
 }

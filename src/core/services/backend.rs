@@ -1,17 +1,18 @@
 //! The state of one backend on this node. It follows from the backend's endpoints: the backend is
 //! up if one of them is.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::endpoint::{CheckRun, Endpoint};
-use crate::members::MemberVerdicts;
 use crate::model::{
-    AdminState, AgentAdvice, BackendAddress, BackendId, BackendSettings, CheckFailure, MemberId,
-    ResolvedAddress, Time, Verdict, VerdictChange,
+    AddressOverrides, AdminState, AgentAdvice, BackendAddress, BackendId, BackendSettings,
+    CheckFailure, MemberId, ResolvedAddress, Time, Verdict, VerdictChange,
 };
+use chinthe_election::members::MemberVerdicts;
 
 /// The state of one backend on this node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -32,23 +33,33 @@ pub struct Backend {
     /// The backend's health checks keep failing on this node while they pass on another. See
     /// [`Self::is_down_here_but_up_on_peer`].
     pub(super) is_lost: bool,
+    /// The members that have lost the backend, and have not reached it since. A member forgets that
+    /// when it restarts.
+    pub(super) lost_by: BTreeSet<MemberId>,
     /// The state that operators have set for the backend: ready, drain or maint.
     admin: AdminState,
     /// The weight that operators have set. `None` if the configured one applies.
     weight: Option<u16>,
+    /// What operators have set for single addresses, also for those that the name lacks now.
+    address_overrides: AddressOverrides,
+    /// The addresses that have left the name, the latest one last. They can still have connections.
+    former_addresses: Vec<SocketAddr>,
 }
 
+/// How many former addresses a backend remembers: as many as it can lose at once.
+const FORMER_ADDRESSES: usize = 64;
+
 /// The effect of an operator override on a backend.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AdminChange {
     /// The override changes only the distribution of new connections. The health checks are
     /// unaffected.
     Pools,
     /// Maintenance begins: the distribution of new connections changes, and the health checks stop.
     PauseChecks,
-    /// Maintenance ends: the backend's health is unknown, and its health checks start again at
-    /// once.
-    ResumeChecks,
+    /// Maintenance or a drain ends: the backend's health is unknown, and its health checks start again
+    /// at once.
+    RestartChecks,
 }
 
 impl Backend {
@@ -75,6 +86,8 @@ impl Backend {
             self.endpoints = vec![endpoint];
             self.next_endpoints.clear();
             self.lookup_failure = None;
+            self.is_lost = false;
+            self.lost_by.clear();
             self.set_sweep_complete(sweep_complete);
         }
         for endpoint in self.all_endpoints() {
@@ -129,10 +142,12 @@ impl Backend {
         let known = || self.endpoints.iter().chain(&self.next_endpoints);
         let endpoints = addresses.iter().map(|resolved| {
             let known = known().find(|endpoint| endpoint.address() == Some(resolved.address));
-            known
+            let mut endpoint = known
                 .unwrap_or(&new)
                 .clone()
-                .with_resolved_address(*resolved)
+                .with_resolved_address(*resolved);
+            (endpoint.admin, endpoint.weight) = self.override_of(resolved.address);
+            endpoint
         });
         let endpoints = endpoints.collect();
         self.apply_change(me, |backend| backend.next_endpoints = endpoints)
@@ -226,7 +241,7 @@ impl Backend {
                         is_used,
                         one.has_failed_or_overdue_connect(),
                         one.priority,
-                        one.share,
+                        one.share(),
                         one.advice,
                     )
                 })
@@ -237,7 +252,15 @@ impl Backend {
         let is_decided = combined_verdict(&self.next_endpoints) != Verdict::Unknown
             || before.0 == Verdict::Unknown;
         if !self.next_endpoints.is_empty() && is_decided {
-            self.endpoints = std::mem::take(&mut self.next_endpoints);
+            let before = std::mem::replace(
+                &mut self.endpoints,
+                std::mem::take(&mut self.next_endpoints),
+            );
+            let mut former = std::mem::take(&mut self.former_addresses);
+            former.extend(before.iter().filter_map(Endpoint::address));
+            former.retain(|address| self.endpoint(Some(*address)).is_none());
+            former.drain(..former.len().saturating_sub(FORMER_ADDRESSES));
+            self.former_addresses = former;
         }
         let after = (self.verdict(), uses(self));
         self.views.set_verdict(me, after.0);
@@ -307,8 +330,7 @@ impl Backend {
     }
 
     /// Whether this node has *lost* the backend: its health checks have failed here for 15 s, while
-    /// they passed reliably on another node. That ends when the backend is up here again, or down
-    /// for the others.
+    /// they passed reliably on another node. That ends when it passes them here again.
     pub fn is_down_here_but_up_on_peer(&self) -> bool {
         self.is_lost
     }
@@ -341,24 +363,84 @@ impl Backend {
         if (self.admin, self.weight) == (admin, weight) {
             return None;
         }
-        let was_maint = self.admin == AdminState::Maint;
-        let is_maint = admin == AdminState::Maint;
-        self.admin = admin;
+        let before = std::mem::replace(&mut self.admin, admin);
         self.weight = weight;
-        if was_maint != is_maint {
-            // There are no health checks in maintenance, so older results no longer apply.
-            self.apply_change(me, |backend| {
-                backend.all_endpoints().for_each(Endpoint::reset_health);
-            });
-            // Count the backend as checked, so that a running node stays ready without waiting for
-            // the first result. A backend that a reload adds is treated in the same way.
-            self.set_sweep_complete(true);
+        let has_no_results = (before == AdminState::Maint) != (admin == AdminState::Maint);
+        // A drained server is usually restarted, and its last checks may be from before that.
+        let has_old_results = (before, admin) == (AdminState::Drain, AdminState::Ready)
+            && !self.settings.has_no_check;
+        if !has_no_results && !has_old_results {
+            return Some(AdminChange::Pools);
         }
-        Some(match (was_maint, is_maint) {
-            (false, true) => AdminChange::PauseChecks,
-            (true, false) => AdminChange::ResumeChecks,
-            (true, true) | (false, false) => AdminChange::Pools,
+        self.apply_change(me, |backend| {
+            for endpoint in backend.all_endpoints() {
+                endpoint.reset_health();
+                if has_no_results {
+                    endpoint.require_slow_start();
+                }
+            }
+        });
+        // Count the backend as checked, so that a running node stays ready without waiting for the
+        // first result. A backend that a reload adds is treated in the same way.
+        self.set_sweep_complete(true);
+        Some(if admin == AdminState::Maint {
+            AdminChange::PauseChecks
+        } else {
+            AdminChange::RestartChecks
         })
+    }
+
+    /// Like [`apply_override`](Self::apply_override), for the single addresses of a name. Their health
+    /// checks continue during a maintenance.
+    pub(super) fn apply_address_overrides(
+        &mut self,
+        overrides: AddressOverrides,
+        me: MemberId,
+    ) -> Option<AdminChange> {
+        if self.address_overrides == overrides {
+            return None;
+        }
+        let has_checks = !self.settings.has_no_check && self.admin != AdminState::Maint;
+        let mut change = AdminChange::Pools;
+        self.apply_change(me, |backend| {
+            for endpoint in backend.all_endpoints() {
+                let (admin, weight) = endpoint
+                    .address()
+                    .and_then(|address| overrides.get(&address).copied())
+                    .unwrap_or_default();
+                let before = std::mem::replace(&mut endpoint.admin, admin);
+                endpoint.weight = weight;
+                // The server was probably restarted, and its last checks may be from before that.
+                if has_checks && before != AdminState::Ready && admin == AdminState::Ready {
+                    endpoint.reset_health();
+                    if before == AdminState::Maint {
+                        endpoint.require_slow_start();
+                    }
+                    change = AdminChange::RestartChecks;
+                }
+            }
+        });
+        self.address_overrides = overrides;
+        Some(change)
+    }
+
+    pub(super) fn override_of(&self, address: SocketAddr) -> (AdminState, Option<u16>) {
+        self.address_overrides
+            .get(&address)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// The addresses that the name lacks now, but that it has had lately or that have an override.
+    pub fn absent_addresses(&self) -> BTreeSet<SocketAddr> {
+        let known = self
+            .former_addresses
+            .iter()
+            .chain(self.address_overrides.keys())
+            .copied();
+        known
+            .filter(|address| self.endpoint(Some(*address)).is_none())
+            .collect()
     }
 
     /// Advances the slow start of the backend's endpoints. Returns whether the share of one has
@@ -453,6 +535,11 @@ impl Backend {
         &self.endpoints
     }
 
+    /// The endpoint in use at this address.
+    pub(super) fn endpoint(&self, address: Option<SocketAddr>) -> Option<&Endpoint> {
+        self.endpoints.iter().find(|one| one.address() == address)
+    }
+
     /// Whether the backend is configured by a DNS name instead of an address.
     pub fn has_dns_name(&self) -> bool {
         matches!(self.settings.address, BackendAddress::Name(_))
@@ -510,7 +597,7 @@ impl Backend {
     /// Whether the backend waits for its first health check, and gets new connections as soon as
     /// that succeeds.
     pub fn awaits_first_health_check(&self) -> bool {
-        self.verdict() == Verdict::Unknown && self.admin == AdminState::Ready
+        self.verdict() == Verdict::Unknown && self.admin_state() == AdminState::Ready
     }
 
     /// The addresses that share new connections, each with its fraction of the backend's weight.
@@ -522,8 +609,11 @@ impl Backend {
                 .iter()
                 .filter(|endpoint| self.is_endpoint_in_best_priority_group(endpoint))
         };
-        let sum: f64 = endpoints().map(|endpoint| f64::from(endpoint.share)).sum();
-        let part = |endpoint: &Endpoint| f64::from(endpoint.share) / sum * endpoint.share_factor();
+        let sum: f64 = endpoints()
+            .map(|endpoint| f64::from(endpoint.share()))
+            .sum();
+        let part =
+            |endpoint: &Endpoint| f64::from(endpoint.share()) / sum * endpoint.share_factor();
         endpoints()
             .filter_map(|endpoint| Some((endpoint.address()?, part(endpoint))))
             .collect()
@@ -535,7 +625,7 @@ impl Backend {
     pub(super) fn last_resort_addresses(&self) -> Vec<SocketAddr> {
         let is_ready = self.admin == AdminState::Ready;
         let is_up = |endpoint: &&Endpoint| {
-            is_ready && endpoint.verdict() == Verdict::Up && endpoint.is_allowed_by_agent()
+            is_ready && endpoint.verdict() == Verdict::Up && endpoint.may_get_clients()
         };
         let mut endpoints: Vec<&Endpoint> = self
             .endpoints
@@ -558,9 +648,10 @@ impl Backend {
         self.is_usable() && is_prompt(endpoint) && Some(endpoint.priority) == best
     }
 
-    /// The state that operators have set for the backend: ready, drain or maint.
+    /// The state that operators have set for the backend, or for all of its addresses.
     pub fn admin_state(&self) -> AdminState {
-        self.admin
+        let of_addresses = self.endpoints.iter().map(|endpoint| endpoint.admin).min();
+        self.admin.max(of_addresses.unwrap_or_default())
     }
 
     /// The weight that operators have set, or else the configured one.
@@ -576,10 +667,7 @@ impl Backend {
     /// The connection limit of one of the backend's addresses: the one that its agent has set, or
     /// else the configured one. `None` for no limit.
     pub(crate) fn max_connections(&self, address: SocketAddr) -> Option<usize> {
-        let endpoint = self
-            .endpoints
-            .iter()
-            .find(|endpoint| endpoint.address() == Some(address));
+        let endpoint = self.endpoint(Some(address));
         match endpoint.and_then(|endpoint| endpoint.advice.max_connections) {
             Some(limit) => (limit > 0).then_some(limit as usize),
             None => self.settings.max_connections,
@@ -604,7 +692,8 @@ impl Backend {
     pub fn failed_addresses(&self) -> impl Iterator<Item = (SocketAddr, &CheckFailure)> {
         let is_up = self.verdict() == Verdict::Up;
         self.endpoints.iter().filter_map(move |endpoint| {
-            if !is_up {
+            // An operator may stop the server of a drained address.
+            if !is_up || endpoint.admin != AdminState::Ready {
                 return None;
             }
             let failure = endpoint.failure()?;
@@ -642,11 +731,13 @@ impl Backend {
 }
 
 /// The verdict of a backend with these endpoints: up if one is up, down if all are down, and
-/// otherwise unknown.
+/// otherwise unknown. Drained addresses count only if there is no other one.
 fn combined_verdict(endpoints: &[Endpoint]) -> Verdict {
+    let best = endpoints.iter().map(|endpoint| endpoint.admin).min();
     let is_one = |verdict| {
         endpoints
             .iter()
+            .filter(|endpoint| Some(endpoint.admin) == best)
             .any(|endpoint| endpoint.verdict() == verdict)
     };
     [Verdict::Up, Verdict::Unknown]
@@ -718,6 +809,104 @@ mod tests {
             backend.check_host(*host, true);
         }
         backend
+    }
+
+    impl Backend {
+        fn set_addresses(
+            &mut self,
+            overrides: &[(u8, AdminState, Option<u16>)],
+        ) -> Option<AdminChange> {
+            let overrides = overrides
+                .iter()
+                .map(|(host, state, weight)| (address(*host), (*state, *weight)));
+            self.apply_address_overrides(overrides.collect(), ME)
+        }
+    }
+
+    #[test]
+    fn a_drained_address_gets_no_clients_and_is_no_problem_also_after_it_has_left_and_returned() {
+        let both = [(1, 0, 1), (2, 0, 1)];
+        let mut backend = backend(&both);
+        assert_eq!(
+            backend.set_addresses(&[(1, AdminState::Drain, None)]),
+            Some(AdminChange::Pools)
+        );
+        assert_eq!(backend.weighted_addresses(), [(address(2), 1.0)]);
+        assert_eq!(backend.last_resort_addresses(), []);
+        backend.check_host(1, false);
+        assert_eq!(backend.failed_addresses().count(), 0);
+        backend.look_up(&both[1..]);
+        assert_eq!(backend.absent_addresses(), [address(1)].into());
+        backend.look_up(&both);
+        backend.check_host(1, true);
+        assert_eq!(backend.weighted_addresses(), [(address(2), 1.0)]);
+        assert_eq!(backend.absent_addresses(), [].into());
+    }
+
+    #[test]
+    fn an_address_that_is_ready_again_gets_clients_only_after_a_new_check() {
+        let mut backend = backend(&[(1, 0, 1), (2, 0, 1)]);
+        backend.set_addresses(&[(1, AdminState::Drain, None)]);
+        assert_eq!(backend.set_addresses(&[]), Some(AdminChange::RestartChecks));
+        assert_eq!(backend.weighted_addresses(), [(address(2), 1.0)]);
+        backend.check_host(1, true);
+        assert_eq!(backend.weighted_addresses().len(), 2);
+    }
+
+    #[test]
+    fn an_address_starts_slowly_after_maint_but_not_after_a_drain() {
+        for (state, starts_slowly) in [(AdminState::Drain, false), (AdminState::Maint, true)] {
+            let mut backend = Backend::new(&settings(Duration::from_secs(30)));
+            backend.look_up(&[(1, 0, 1)]);
+            backend.check_host(1, true);
+            backend.set_addresses(&[(1, state, None)]);
+            backend.set_addresses(&[]);
+            backend.check_host(1, true);
+            assert_eq!(
+                backend.next_slow_start_step_at().is_some(),
+                starts_slowly,
+                "{state:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_weight_of_an_address_replaces_its_share() {
+        let mut backend = backend(&[(1, 0, 1), (2, 0, 1), (3, 0, 9)]);
+        backend.set_addresses(&[
+            (1, AdminState::Ready, Some(3)),
+            (3, AdminState::Ready, Some(0)),
+        ]);
+        assert_eq!(
+            backend.weighted_addresses(),
+            [(address(1), 0.75), (address(2), 0.25)]
+        );
+    }
+
+    #[test]
+    fn a_backend_follows_its_addresses_that_are_not_drained() {
+        let mut backend = backend(&[(1, 0, 1), (2, 0, 1)]);
+        backend.set_addresses(&[(1, AdminState::Drain, None)]);
+        backend.check_host(2, false);
+        assert_eq!(
+            (backend.verdict(), backend.admin_state()),
+            (Verdict::Down, AdminState::Ready)
+        );
+        backend.set_addresses(&[(1, AdminState::Drain, None), (2, AdminState::Maint, None)]);
+        assert_eq!(
+            (backend.admin_state(), backend.is_usable()),
+            (AdminState::Drain, false)
+        );
+    }
+
+    #[test]
+    fn a_backend_remembers_only_the_latest_of_its_former_addresses() {
+        let mut backend = backend(&[(0, 0, 1)]);
+        for host in 1..=100 {
+            backend.look_up(&[(host, 0, 1)]);
+            backend.check_host(host, true);
+        }
+        assert_eq!(backend.absent_addresses(), (36..100).map(address).collect());
     }
 
     #[test]

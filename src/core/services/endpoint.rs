@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::Health;
 use super::steadiness::CheckSteadiness;
 use crate::model::{
-    AgentAdvice, BackendAddress, BackendSettings, CheckFailure, ResolvedAddress, Time, Verdict,
+    AdminState, AgentAdvice, BackendAddress, BackendSettings, CheckFailure, ResolvedAddress, Time,
+    Verdict,
 };
 
 /// A health check that has ended.
@@ -28,12 +29,17 @@ impl CheckRun<'_> {
     pub(super) fn duration(&self) -> Duration {
         self.time.end.since(self.time.start)
     }
+
+    /// Whether nothing has come back from the backend's program.
+    pub(crate) fn has_no_reply(&self) -> bool {
+        self.failure.is_some_and(CheckFailure::is_silence)
+    }
 }
 
 #[cfg(test)]
 impl CheckRun<'_> {
     /// A regular check that has passed, or was refused, and took no time.
-    pub(super) fn regular(address: Option<SocketAddr>, success: bool, at: Time) -> Self {
+    pub(crate) fn regular(address: Option<SocketAddr>, success: bool, at: Time) -> Self {
         Self {
             address,
             failure: (!success).then_some(&CheckFailure::Refused),
@@ -51,7 +57,11 @@ pub struct Endpoint {
     /// `None` until the backend's name has been resolved.
     address: Option<SocketAddr>,
     pub(super) priority: u16,
-    pub(super) share: u16,
+    share: u16,
+    /// The state that operators have set for this address alone.
+    pub(super) admin: AdminState,
+    /// Replaces `share`, if operators have set a weight for this address.
+    pub(super) weight: Option<u16>,
     health: Health,
     pub(super) advice: AgentAdvice,
     /// A client's connection has failed since the last successful health check or connection. Other
@@ -87,7 +97,7 @@ pub struct Endpoint {
     last_failure_at: Time,
     /// A health check of this address has ended since the current sweep (one check of every
     /// backend) began. The field's name is part of the state that an upgrade passes on.
-    #[serde(rename = "checked_in_round")] // The name in the saved state of version 0.6.0.
+    #[serde(rename = "checked_in_round")] // The name in the saved state.
     pub(super) checked_in_sweep: bool,
     /// The next time that the endpoint comes up, it begins with a slow start.
     is_cold: bool,
@@ -113,6 +123,8 @@ impl Default for Endpoint {
             address: None,
             priority: 0,
             share: 1,
+            admin: AdminState::Ready,
+            weight: None,
             health: Health::default(),
             advice: AgentAdvice::default(),
             ejected: false,
@@ -262,6 +274,21 @@ impl Endpoint {
         !std::mem::replace(&mut self.ejected, true)
     }
 
+    /// Whether the last health check has had no reply from the backend's program.
+    pub(super) fn is_silent(&self) -> bool {
+        self.last_check_failed
+            && self
+                .failure
+                .as_deref()
+                .is_some_and(CheckFailure::is_silence)
+    }
+
+    /// Whether a client that waits for a place at this address ejects it. Stuck connections keep all
+    /// places, so no connect could confirm the silence of a health check.
+    pub(super) fn is_ejected_by_waiting_client(&self) -> bool {
+        self.is_silent() && !self.is_down_or_ejected() && self.connected_at <= self.last_failure_at
+    }
+
     /// Records that a client has been connected to this address. That ends the effects of earlier
     /// failed or overdue connects.
     pub(super) fn record_successful_connect(&mut self, now: Time) {
@@ -320,7 +347,6 @@ impl Endpoint {
         self.failed_connects = None;
         self.ejected = false;
         self.is_overdue = false;
-        self.require_slow_start();
     }
 
     /// Marks the endpoint as down until it has passed `rise` health checks. The successes of the
@@ -353,7 +379,17 @@ impl Endpoint {
     /// Whether this address can get new connections: it is up, isn't ejected by a client's failed
     /// connection, and its agent check allows them.
     pub(super) fn is_usable(&self) -> bool {
-        self.is_up_and_not_ejected() && self.is_allowed_by_agent()
+        self.is_up_and_not_ejected() && self.may_get_clients()
+    }
+
+    /// Whether neither its agent nor an operator keeps new connections from this address.
+    pub(super) fn may_get_clients(&self) -> bool {
+        self.is_allowed_by_agent() && self.admin == AdminState::Ready && self.share() > 0
+    }
+
+    /// The address's weight among those of its backend.
+    pub(super) fn share(&self) -> u16 {
+        self.weight.unwrap_or(self.share)
     }
 
     /// Whether the endpoint's agent allows new connections. Without an agent they are allowed.

@@ -8,6 +8,8 @@
 mod backend;
 mod endpoint;
 mod health;
+mod input;
+mod observation;
 mod pool;
 mod reach;
 mod set;
@@ -18,10 +20,14 @@ pub use self::backend::Backend;
 pub(crate) use self::endpoint::CheckRun;
 pub use self::endpoint::Endpoint;
 pub use self::health::{CheckResult, Health};
+pub use self::input::HealthInput;
+pub use self::observation::{
+    BackendObservation, CheckObservation, EndpointObservation, ServiceObservation,
+};
 pub use self::pool::{EndpointState, Pool, PoolTarget, Pools};
 pub use self::reach::BackendReach;
 pub(crate) use self::reach::Peers;
-pub(crate) use self::set::Services;
+pub use self::set::Services;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -201,6 +207,9 @@ impl Service {
             self.change_backend(position, |backend| {
                 let is_new = backend.views.get(member) != *verdict;
                 backend.views.set_verdict(member, *verdict);
+                if *verdict == Verdict::Up {
+                    backend.lost_by.remove(&member);
+                }
                 if is_new && *verdict != Verdict::Unknown && *verdict != backend.verdict() {
                     differing.push(backend.id());
                 }
@@ -464,9 +473,43 @@ mod tests {
             "nothing changes"
         );
         assert!(!service.backends()[0].is_usable());
-        service.check(0, false);
-        service.set_first(AdminState::Ready);
-        assert!(service.backends()[0].is_usable(), "one failure of three");
+    }
+
+    #[test]
+    fn after_a_drain_one_new_check_decides_and_ready_of_a_ready_backend_changes_nothing() {
+        for (during, after) in [(true, true), (true, false), (false, true)] {
+            let mut service = service(1);
+            service.check(0, during);
+            service.set_first(AdminState::Drain);
+            assert_eq!(
+                service.set_first(AdminState::Ready),
+                Some(AdminChange::RestartChecks)
+            );
+            assert!(!service.backends()[0].is_usable());
+            service.check(0, after);
+            assert_eq!(service.set_first(AdminState::Ready), None);
+            assert_eq!(service.backends()[0].is_usable(), after);
+        }
+    }
+
+    #[test]
+    fn the_end_of_a_drain_needs_no_check_that_a_backend_lacks_and_starts_no_slow_start() {
+        for has_no_check in [false, true] {
+            let mut backend = Backend::new(&BackendSettings {
+                address: BackendAddress::Fixed(ADDRESS),
+                slow_start: Duration::from_secs(60),
+                has_no_check,
+                ..BackendSettings::default()
+            });
+            let passed = CheckRun::regular(Some(ADDRESS), true, Time::ZERO);
+            backend.record_check(&passed, ME);
+            for state in [AdminState::Drain, AdminState::Ready] {
+                backend.apply_override(state, None, ME);
+            }
+            assert_eq!(backend.is_usable(), has_no_check);
+            backend.record_check(&passed, ME);
+            assert_eq!(backend.next_slow_start_step_at(), None);
+        }
     }
 
     #[test]
@@ -485,7 +528,7 @@ mod tests {
         assert!(!service.backends()[0].is_down_or_ejected());
         assert_eq!(
             service.set_first(AdminState::Ready),
-            Some(AdminChange::ResumeChecks)
+            Some(AdminChange::RestartChecks)
         );
         assert_eq!(service.backends()[0].verdict(), Verdict::Unknown);
         assert!(!service.backends()[0].is_usable());

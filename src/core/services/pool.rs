@@ -94,10 +94,21 @@ impl Pool {
     /// that address. `Lost` if there is none, because no health check would notice that the server
     /// is down.
     pub fn state_at_address(&self, address: SocketAddr) -> EndpointState {
-        let first = EndpointId::new(address, BackendId(0));
-        let last = EndpointId::new(address, BackendId(u64::MAX));
-        let states = self.endpoints.range(first..=last).map(|(_, state)| *state);
+        let at_address = self.endpoints.range(EndpointId::all_at(address));
+        let states = at_address.map(|(_, state)| *state);
         states.min().unwrap_or(EndpointState::Lost)
+    }
+
+    /// The backend for which the open connections of `endpoint` count. Those of a removed or renamed
+    /// backend count for the first one that has its address now.
+    pub fn backend_of(&self, endpoint: EndpointId) -> BackendId {
+        if self.endpoints.contains_key(&endpoint) {
+            return endpoint.backend;
+        }
+        let mut at_address = self.endpoints.range(EndpointId::all_at(endpoint.address));
+        at_address
+            .next()
+            .map_or(endpoint.backend, |(heir, _)| heir.backend)
     }
 
     /// Whether the proxy closes the TCP connections to a backend's address that is in this state.
@@ -109,28 +120,17 @@ impl Pool {
         }
     }
 
-    /// Replaces this pool of `service` by that of the `running` daemon. An old daemon does that
-    /// after an upgrade, while it finishes its connections.
-    ///
-    /// If the running daemon lacks the service, waiting clients get no backend. A reload may have
-    /// renamed the service, so open connections stay at each address that any service still has.
-    pub fn update_from_running_daemon(&mut self, service: ServiceId, running: &Pools) {
-        let mut next = running.get(&service).cloned().unwrap_or_else(|| {
-            let endpoints = running.values().flat_map(|pool| &pool.endpoints);
-            let alive = endpoints.filter(|(_, state)| **state != EndpointState::Lost);
-            Self {
-                endpoints: alive.map(|(id, _)| (*id, EndpointState::Alive)).collect(),
-                closes_lost: self.closes_lost,
-                ..Self::default()
-            }
-        });
-        // The name of an unchecked backend may not be resolved yet. Its addresses are not lost.
-        if running.values().any(|pool| pool.has_unchecked) {
-            for (endpoint, state) in &self.endpoints {
-                next.endpoints.entry(*endpoint).or_insert(*state);
-            }
+    /// The pool of a removed service with `when_backend_down = "close"`. The service may only have
+    /// been renamed, so its connections stay at each address that one of the `remaining` pools has.
+    pub fn of_removed_service(remaining: &Pools) -> Self {
+        let endpoints = remaining.values().flat_map(|pool| &pool.endpoints);
+        let alive = endpoints.filter(|(_, state)| **state != EndpointState::Lost);
+        Self {
+            endpoints: alive.map(|(id, _)| (*id, EndpointState::Alive)).collect(),
+            // The name of an unchecked backend may not be resolved yet. Its addresses are not lost.
+            closes_lost: !remaining.values().any(|pool| pool.has_unchecked),
+            ..Self::default()
         }
-        *self = next;
     }
 
     /// The backends that a new client may be sent to; see
@@ -271,7 +271,7 @@ impl Service {
         let mut avoided = BTreeSet::new();
         for backend in backends() {
             for endpoint in backend.endpoints() {
-                let is_lost = backend.admin_state() == AdminState::Maint
+                let is_lost = backend.admin_state().max(endpoint.admin) == AdminState::Maint
                     || endpoint.verdict() == Verdict::Down
                     || leaves_ejected && is_ejected(endpoint);
                 let state = match (is_lost, replaced.contains(&backend.id())) {
@@ -426,7 +426,9 @@ struct WeightedAddress {
 /// check ends first. An ejected address stays, too.
 fn split_weight_among_addresses(backend: &Backend, balance: Balance) -> Vec<WeightedAddress> {
     let keeps_places = balance.is_sticky() && backend.admin_state() == AdminState::Ready;
-    let is_unchecked = |endpoint: &Endpoint| keeps_places && endpoint.verdict() == Verdict::Unknown;
+    let is_unchecked = |endpoint: &Endpoint| {
+        keeps_places && endpoint.verdict() == Verdict::Unknown && endpoint.may_get_clients()
+    };
     let mut checked = backend.weighted_addresses();
     let endpoints = backend.endpoints().iter();
     if balance.keeps_backend_until_marked_down() {
@@ -470,8 +472,7 @@ fn split_weight_for_source_hash(backend: &Backend, is_udp: bool) -> Vec<Weighted
     let has_clients = |endpoint: &&Endpoint| match endpoint.verdict() {
         _ if backend.admin_state() != AdminState::Ready => false,
         Verdict::Up if is_udp => endpoint.is_usable(),
-        Verdict::Up => endpoint.is_allowed_by_agent(),
-        Verdict::Unknown => true,
+        Verdict::Up | Verdict::Unknown => endpoint.may_get_clients(),
         Verdict::Down => false,
     };
     let endpoints = backend.endpoints().iter();
@@ -483,11 +484,11 @@ fn split_weight_for_source_hash(backend: &Backend, is_udp: bool) -> Vec<Weighted
     let preferred = endpoints.filter(|endpoint| Some(endpoint.priority) == best);
     let shares: f64 = preferred
         .clone()
-        .map(|endpoint| f64::from(endpoint.share))
+        .map(|endpoint| f64::from(endpoint.share()))
         .sum();
     let part = |endpoint: &Endpoint| {
         let address = endpoint.address().unwrap_or(UNRESOLVED);
-        let fraction = f64::from(endpoint.share) / shares * endpoint.share_factor();
+        let fraction = f64::from(endpoint.share()) / shares * endpoint.share_factor();
         WeightedAddress {
             address,
             fraction,
@@ -586,5 +587,77 @@ mod tests {
                 "{verdicts:?}"
             );
         }
+    }
+
+    /// A service with one backend for each of the `weights`. All are up.
+    fn healthy_service(balance: Balance, weights: &[u16]) -> (ServiceSettings, Service) {
+        let address = |position: usize| SocketAddr::from(([192, 0, 2, position as u8], 80));
+        let backend = |(position, weight): (usize, &u16)| BackendSettings {
+            id: BackendId(position as u64),
+            address: BackendAddress::Fixed(address(position)),
+            weight: *weight,
+            verdict_time: Duration::from_secs(6),
+            ..BackendSettings::default()
+        };
+        let settings = ServiceSettings {
+            balance,
+            backends: weights.iter().enumerate().map(backend).collect(),
+            ..ServiceSettings::default()
+        };
+        let mut service = Service::new(&settings);
+        for position in 0..weights.len() {
+            let run = CheckRun::regular(Some(address(position)), true, Time::ZERO);
+            service.record_check(position, &run, MemberId(1));
+        }
+        (settings, service)
+    }
+
+    #[test]
+    fn only_the_address_in_maint_is_lost() {
+        let me = MemberId(1);
+        let addresses = [1, 2].map(|host| SocketAddr::from(([192, 0, 2, host], 80)));
+        let backend = BackendSettings {
+            address: BackendAddress::Name("pool:80".into()),
+            ..BackendSettings::default()
+        };
+        let settings = ServiceSettings {
+            backends: vec![backend],
+            ..ServiceSettings::default()
+        };
+        let mut service = Service::new(&settings);
+        let backend = &mut std::sync::Arc::make_mut(&mut service.backends)[0];
+        let resolved = addresses.map(|address| crate::model::ResolvedAddress {
+            address,
+            priority: 0,
+            share: 1,
+        });
+        backend.apply_resolved_addresses("pool:80", &resolved, me);
+        backend.apply_address_overrides([(addresses[0], (AdminState::Maint, None))].into(), me);
+        let states: Vec<_> = service
+            .build_pool(&settings)
+            .endpoints
+            .into_values()
+            .collect();
+        assert_eq!(states, [EndpointState::Lost, EndpointState::Alive]);
+    }
+
+    #[test]
+    fn the_targets_have_the_weights_of_their_backends() {
+        for (balance, expected) in [(Balance::RoundRobin, [1, 3]), (Balance::Source, [240, 720])] {
+            let (settings, service) = healthy_service(balance, &[1, 3]);
+            let targets = service.build_pool(&settings).targets;
+            let weights: Vec<_> = targets.iter().map(|target| target.weight).collect();
+            assert_eq!(weights, expected, "{balance:?}");
+        }
+    }
+
+    #[test]
+    fn a_sticky_client_waits_for_the_health_check_only_if_there_is_another_backend() {
+        let verdict_time = |weights| {
+            let (settings, service) = healthy_service(Balance::Source, weights);
+            service.build_pool(&settings).verdict_time
+        };
+        assert_eq!(verdict_time(&[1]), Duration::ZERO);
+        assert_eq!(verdict_time(&[1, 1]), Duration::from_secs(6));
     }
 }

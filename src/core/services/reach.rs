@@ -5,17 +5,21 @@
 //! The node still serves with its other backends, so no extra checks hurry this.
 //!
 //! The health views show which backends are down on only some nodes. A node that is steady for such a
-//! backend advertises that. So the advertisements of nodes that agree have nothing about backends.
+//! backend advertises that, and so does one that remembers a loss from before the other node's
+//! restart. So the advertisements of nodes that agree have nothing about backends.
 
 use std::time::Duration;
 
 use super::{Backend, Service};
-use crate::members::Members;
 use crate::model::{AdminState, BackendSet, CheckFailure, MemberId, Time, Verdict};
+use chinthe_election::members::Members;
 
 /// How long all health checks of a backend have to fail on one node, and pass on another, before
 /// the backend counts as lost on the first node. That can lower its priority.
 pub(super) const LOSS_TIME: Duration = Duration::from_secs(15);
+
+/// For how many nodes a loss is remembered, before those that are gone are forgotten.
+const MOST_REMEMBERED: usize = 64;
 
 /// How many of a service's backends would get clients on some node, and how many of these one node
 /// has *lost*: their health checks keep failing there while they pass on another node.
@@ -92,6 +96,7 @@ impl Service {
         }
         let mut has_changed = false;
         for position in 0..self.backends.len() {
+            self.remember_losses_of_members(position, peers);
             let is_lost = self.should_count_as_lost(position, peers);
             if is_lost != self.backends[position].is_lost {
                 self.change_backend(position, |backend| backend.is_lost = is_lost);
@@ -111,23 +116,39 @@ impl Service {
         has_changed || self.losses != before
     }
 
+    fn remember_losses_of_members(&mut self, position: usize, peers: Peers<'_>) {
+        let backend = &self.backends[position];
+        let is_new = |&(id, verdict): &(MemberId, Verdict)| {
+            verdict == Verdict::Down
+                && !backend.lost_by.contains(&id)
+                && peers.has_member_lost_backend(id, self, position)
+        };
+        let new = backend.member_verdicts().iter().find(is_new);
+        if let Some((id, _)) = new {
+            self.change_backend(position, |backend| {
+                if backend.lost_by.len() >= MOST_REMEMBERED {
+                    backend
+                        .lost_by
+                        .retain(|id| peers.members.get(*id).is_some());
+                }
+                backend.lost_by.insert(id);
+            });
+        }
+    }
+
     /// Whether the backend at `position` has to count as lost on this node. That begins when its
     /// health checks have failed here for 15 s while they pass reliably on another node. It ends
-    /// when the backend is up here, or down for the others.
+    /// only when they pass here. A restart of the backend doesn't repair the way to it.
     fn should_count_as_lost(&self, position: usize, peers: Peers<'_>) -> bool {
         let backend = &self.backends[position];
-        if backend.verdict() != Verdict::Down {
-            return false;
-        }
-        if peers.has_node_with_verdict(backend, Verdict::Down)
-            && !peers.has_node_with_verdict(backend, Verdict::Up)
-        {
-            // The backend is down for the others, too. Missing views end no loss: a reload drops them.
-            return false;
-        }
         if backend.is_lost {
-            // One late check on the other node must not bring the VIP back.
-            return true;
+            return backend.fails_checks() || backend.verdict() == Verdict::Unknown;
+        }
+        // Views can be missing, because a reload drops them.
+        let is_down_for_all = peers.has_node_with_verdict(backend, Verdict::Down)
+            && !peers.has_node_with_verdict(backend, Verdict::Up);
+        if backend.verdict() != Verdict::Down || is_down_for_all {
+            return false;
         }
         backend.has_failed_for(LOSS_TIME)
             && !self.fails_test_that_peers_do_not_run(backend)
@@ -214,17 +235,20 @@ impl Service {
     }
 
     /// Adds the backends to `set` that are down on another node, while their health checks have
-    /// passed here for 15 s and none has failed or been late lately.
+    /// passed here for 15 s and none has failed or been late lately. A backend that the other node
+    /// has lost, and has not reached since, only has to be usable here.
     pub(super) fn collect_steady_backends(&self, set: &mut BackendSet, peers: Peers<'_>) {
         if self.tally.disputed == 0 {
             return;
         }
         for (position, backend) in self.backends.iter().enumerate() {
             // A node is steady from its start, so its checks also have to cover the time of the loss.
+            let is_steady = backend.has_steady_checks(peers.now)
+                && backend.has_passed_since(peers.now - LOSS_TIME);
+            let is_down_on = |id: &MemberId| backend.member_verdicts().get(*id) == Verdict::Down;
             if peers.has_node_with_verdict(backend, Verdict::Down)
                 && backend.is_usable()
-                && backend.has_steady_checks(peers.now)
-                && backend.has_passed_since(peers.now - LOSS_TIME)
+                && (is_steady || backend.lost_by.iter().any(is_down_on))
             {
                 set.insert(self.id, position);
             }

@@ -3,27 +3,33 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::backend::AdminChange;
-use super::{Backend, BackendReach, CheckResult, CheckRun, Health, Peers, Service};
-use crate::event::{Effects, Output};
-use crate::model::{
-    AgentAdvice, BackendId, BackendSet, CheckFailure, CheckId, CheckSettings, CommandFailure,
-    MemberId, Overrides, ResolvedAddress, ServiceId, Settings, Time, Tracked, Verdict,
-    VerdictChange, VipSettings,
+use super::{
+    Backend, BackendReach, CheckResult, CheckRun, Endpoint, Health, Peers, Pool, Pools, Service,
 };
+use crate::model::{
+    AddressOverrides, AgentAdvice, BackendId, BackendLoads, BackendSet, CheckFailure, CheckId,
+    CheckSettings, CommandFailure, EndpointId, MemberId, Overrides, ResolvedAddress, ServiceId,
+    ServiceSettings, Settings, Time, Tracked, Verdict, VerdictChange, VipSettings,
+};
+use crate::output::{Effects, Output};
 
-/// The services and the checks of this node.
+/// The services and the checks of this node. It is also the list of the services.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Services {
+pub struct Services {
     #[serde(skip)]
     me: MemberId,
+    /// The settings of each service in `list`, without its backends.
+    #[serde(skip)]
+    settings: Arc<[ServiceSettings]>,
     /// The services, in the order of the configuration file.
-    pub(crate) list: Vec<Service>,
+    list: Vec<Service>,
     pub(crate) checks: BTreeMap<CheckId, Health>,
     /// Tracked services and checks that a reload has added.
     added: Vec<Tracked>,
@@ -65,6 +71,7 @@ impl Services {
         let list: Vec<_> = settings.services.iter().map(Service::new).collect();
         Self {
             me: settings.me,
+            settings: without_backends(&settings.services),
             positions: Positions::from_services(&list),
             list,
             checks: checks.collect(),
@@ -77,6 +84,7 @@ impl Services {
         // After an upgrade, `self` comes from the old daemon's saved state, which has neither the
         // node's id nor the index nor the counts of backends.
         self.me = settings.me;
+        self.settings = without_backends(&settings.services);
         self.positions = Positions::from_services(&self.list);
         self.list
             .iter_mut()
@@ -117,6 +125,21 @@ impl Services {
         }
     }
 
+    /// Continues with the services that the old daemon of an upgrade has `saved`.
+    pub(crate) fn restore(&mut self, mut saved: Self, settings: &Settings) {
+        saved.reload(settings);
+        for (own, inherited) in self.list.iter().zip(&mut saved.list) {
+            inherited.set_listening(own.is_listening() || inherited.is_listening());
+        }
+        *self = saved;
+    }
+
+    pub(crate) fn remove_member_verdicts(&mut self, member: MemberId) {
+        for service in &mut self.list {
+            service.remove_member_verdicts(member);
+        }
+    }
+
     pub(crate) fn record_dns_lookup(
         &mut self,
         id: BackendId,
@@ -148,8 +171,12 @@ impl Services {
         };
         let service = &mut self.list[service];
         let tally = service.tally;
+        let endpoint = service.backends[position].endpoint(run.address);
+        if endpoint.is_some_and(Endpoint::is_silent) && !run.has_no_reply() {
+            effects.backends_to_probe.push(id);
+        }
         report_backend_change(id, service.record_check(position, run, self.me), effects);
-        effects.wakes_all_vips |= service.tally != tally;
+        effects.wake_all_vips_if(service.tally != tally);
     }
 
     pub(crate) fn record_agent_report(
@@ -224,6 +251,27 @@ impl Services {
         }
     }
 
+    /// Ejects the addresses at which clients wait for a place while a health check has had no reply.
+    pub(crate) fn record_waiting_clients(&mut self, loads: &BackendLoads, effects: &mut Effects) {
+        for (
+            &EndpointId {
+                address,
+                backend: id,
+            },
+            _,
+        ) in loads.iter().filter(|(_, load)| load.waiting > 0)
+        {
+            let tcp = self.backend(id).filter(|(service, _)| !service.is_udp);
+            let endpoint = tcp.and_then(|(_, backend)| backend.endpoint(Some(address)));
+            if endpoint.is_some_and(Endpoint::is_ejected_by_waiting_client) {
+                self.change_backend(id, |backend| backend.eject(address));
+                effects.push(Output::PoolsChanged);
+                effects.publish_node_change();
+                effects.request_health_checks([id]);
+            }
+        }
+    }
+
     /// Records that a client's connect to a backend's address takes too long. The proxy then
     /// prefers other addresses, and the backend is checked at once. A late connect is no failure,
     /// so the service is as healthy as before.
@@ -260,7 +308,7 @@ impl Services {
         }) {
             effects.push(Output::PoolsChanged);
         }
-        effects.wakes_all_vips |= service.tally != tally;
+        effects.wake_all_vips_if(service.tally != tally);
     }
 
     /// Records another member's verdicts on a service's backends. A backend is checked at once if
@@ -293,7 +341,14 @@ impl Services {
             check.record_result(failure.is_none());
             check.failure = failure.map(Box::new).or(check.failure.take());
             effects.revision += u64::from(std::mem::replace(&mut check.number, number) != number);
-            effects.wakes_all_vips |= (check.verdict(), number) != before;
+            effects.wake_all_vips_if((check.verdict(), number) != before);
+            let change = VerdictChange {
+                from: before.0,
+                to: check.verdict(),
+            };
+            if change.from != change.to {
+                effects.push(Output::CheckChanged { check: id, change });
+            }
         }
     }
 
@@ -308,7 +363,7 @@ impl Services {
         if let Some(check) = self.checks.get_mut(&id) {
             // The number in a file counts at once.
             let confirms = check.number.is_some() || check.verdict().is_up() == Some(passes);
-            effects.wakes_all_vips |= check.confirmed_at.is_some() != confirms;
+            effects.wake_all_vips_if(check.confirmed_at.is_some() != confirms);
             check.confirmed_at = confirms.then_some(at);
         }
     }
@@ -444,7 +499,15 @@ impl Services {
             service.change_backends(|backend| {
                 let (admin, weight) =
                     overrides.backend_state_and_weight(&name, backend.name(), now);
-                let Some(change) = backend.apply_override(admin, weight, self.me) else {
+                let of_backend = backend.apply_override(admin, weight, self.me);
+                let addresses = if backend.has_dns_name() {
+                    overrides.of_addresses(&name, backend.name(), now)
+                } else {
+                    AddressOverrides::new()
+                };
+                let Some(change) =
+                    of_backend.max(backend.apply_address_overrides(addresses, self.me))
+                else {
                     return;
                 };
                 effects.push(Output::PoolsChanged);
@@ -491,12 +554,18 @@ impl Services {
         self.list.iter().all(Service::is_sweep_complete)
     }
 
-    pub(crate) fn check_result(&self, id: CheckId) -> CheckResult {
+    /// The state of a `[[check]]` on this node.
+    pub fn check_result(&self, id: CheckId) -> CheckResult {
         let result = |check: &Health| CheckResult {
             verdict: check.verdict(),
             number: check.number,
         };
         self.checks.get(&id).map(result).unwrap_or_default()
+    }
+
+    /// Why a `[[check]]` fails. `None` unless it is down.
+    pub fn check_failure(&self, id: CheckId) -> Option<&CommandFailure> {
+        self.checks.get(&id)?.failure()
     }
 
     /// The state of a tracked service or check. A service is up while it is healthy.
@@ -520,7 +589,22 @@ impl Services {
         })
     }
 
-    pub(crate) fn get(&self, id: ServiceId) -> Option<&Service> {
+    /// The backends that get the new clients of each service.
+    pub fn pools(&self) -> Pools {
+        let services = self.list.iter().zip(self.settings.iter());
+        services
+            .map(|(service, settings)| (settings.id, service.build_pool(settings)))
+            .collect()
+    }
+
+    /// The backends that get the new clients of one service.
+    pub fn pool(&self, id: ServiceId) -> Option<Pool> {
+        let position = *self.positions.services.get(&id)?;
+        Some(self.list[position].build_pool(&self.settings[position]))
+    }
+
+    /// The service with this id.
+    pub fn get(&self, id: ServiceId) -> Option<&Service> {
         self.list.get(*self.positions.services.get(&id)?)
     }
 
@@ -529,7 +613,7 @@ impl Services {
     }
 
     /// The backend with this id, and the service to which it belongs.
-    pub(crate) fn backend(&self, id: BackendId) -> Option<(&Service, &Backend)> {
+    pub fn backend(&self, id: BackendId) -> Option<(&Service, &Backend)> {
         let (service, position) = *self.positions.backends.get(&id)?;
         Some((&self.list[service], &self.list[service].backends[position]))
     }
@@ -542,6 +626,32 @@ impl Services {
         let (service, position) = *self.positions.backends.get(&id)?;
         Some(self.list[service].change_backend(position, change))
     }
+}
+
+impl<'a> IntoIterator for &'a Services {
+    type Item = &'a Service;
+    type IntoIter = std::slice::Iter<'a, Service>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.list.iter()
+    }
+}
+
+impl Deref for Services {
+    type Target = [Service];
+
+    fn deref(&self) -> &[Service] {
+        &self.list
+    }
+}
+
+/// Each backend has its own settings, and there can be thousands.
+fn without_backends(services: &[ServiceSettings]) -> Arc<[ServiceSettings]> {
+    let copies = services.iter().map(|service| ServiceSettings {
+        backends: Vec::new(),
+        ..service.clone()
+    });
+    copies.collect()
 }
 
 fn report_backend_change(backend: BackendId, change: Option<VerdictChange>, effects: &mut Effects) {

@@ -12,11 +12,11 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::election::quorum::{NO_TERM, Quorum, VoteIntent};
-use crate::election::{Election, ElectionAction, ElectionSituation};
-use crate::event::Output;
-use crate::guard::{VipOrder, VipReport};
 use crate::model::{Cause, Time, VipId, VipState};
+use crate::output::Output;
+use chinthe_election::guard::{VipOrder, VipReport};
+use chinthe_election::quorum::{NO_TERM, Quorum, VoteIntent};
+use chinthe_election::{Election, ElectionAction, ElectionSituation};
 
 /// The addresses that a reload has added to a VIP, with an election of their own, until they become
 /// part of the VIP.

@@ -8,9 +8,14 @@
 //! ```
 
 mod addition;
+mod agenda;
+mod drain;
+mod input;
+mod observation;
 mod presence;
 mod resets;
 mod ring;
+mod set;
 #[cfg(test)]
 mod tests;
 
@@ -20,22 +25,40 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::input::VipInput;
+pub use self::observation::{CandidateObservation, VipObservation};
+pub(crate) use self::set::Surroundings;
+pub use self::set::{Holders, Vips};
+
 use self::addition::AddedAddresses;
 use self::presence::{AddressPresence, PresenceInputs};
 use self::resets::ConnectionResets;
 use self::ring::{PacketPassingRingView, RingRole};
-use crate::election::quorum::{Quorum, VoteIntent};
-use crate::election::{self, Election, ElectionAction, ElectionSituation, SavedElection};
-use crate::event::{Claimant, Output};
-use crate::guard::{ConnectionShares, ConnectionsToReset, Ring, VipOrder, VipReport};
 use crate::local::{Context, IndicatorSample};
-use crate::members::silence_until_suspect;
 use crate::model::timing::LONGEST_SLEEP;
 use crate::model::{
     Cause, HandOverRefusal, Holder, Indicator, LinkState, Mac, MemberId, Message, Resignation,
     Time, Verdict, VipAdvertisement, VipId, VipSettings, VipState,
 };
+use crate::output::{Claimant, Output};
 use crate::policy::{self, Candidacy, Candidate, Decision, SavedCandidate};
+use chinthe_election::guard::{
+    ConnectionShares, ConnectionsToReset, InheritedHold, InheritedVip, Ring, VipOrder, VipReport,
+};
+use chinthe_election::members::silence_until_suspect;
+use chinthe_election::quorum::{Quorum, VoteIntent};
+use chinthe_election::{Election, ElectionAction, ElectionSituation, SavedElection};
+
+/// Whether the packets of a node's clients at a VIP arrive at that node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClientPackets {
+    /// The node keeps no connections at the VIP.
+    Unused,
+    /// The node is the only holder, or another node passes the packets on.
+    Arrive,
+    /// The node's network has failed, or the packets may reach a node that doesn't pass them on.
+    Missed,
+}
 
 /// The control loop updates each VIP at least this often, even without a new input.
 const LONGEST_REST: Duration = Duration::from_secs(1);
@@ -49,10 +72,10 @@ pub struct VipInstance {
     /// The addresses that the VIP's election covers: the configured ones, except those that a
     /// reload has just added. Those are in `addition`.
     addresses: Arc<[IpAddr]>,
-    pub(crate) addition: Option<AddedAddresses>,
-    pub(crate) ring_view: PacketPassingRingView,
+    addition: Option<AddedAddresses>,
+    ring_view: PacketPassingRingView,
     presence: AddressPresence,
-    pub(crate) resets: ConnectionResets,
+    resets: ConnectionResets,
     /// When and why this node last released the VIP. Cleared when it holds the VIP again.
     released: Option<(Time, Cause)>,
     /// Since when this node has tried to acquire the VIP.
@@ -61,7 +84,7 @@ pub struct VipInstance {
     hand_over_refusal: Option<HandOverRefusal>,
     /// An operator offers the VIP to a machine outside the cluster: this node releases it when
     /// another machine announces the address.
-    pub(crate) is_offered: bool,
+    is_offered: bool,
     /// Set if the holder has to announce the VIP by ARP or ND after the next update. `Some(true)`
     /// restarts even a series of announcements that has just begun.
     announcement: Option<bool>,
@@ -70,10 +93,10 @@ pub struct VipInstance {
     defends_at: Option<Time>,
     /// The actions for this VIP that the control loop has yet to carry out. The core takes them
     /// after each call.
-    pub(crate) outputs: Vec<Output>,
+    outputs: Vec<Output>,
     /// The message that this node has given the VIP up, set when the guard process has removed the
     /// addresses. The core takes the message, gives it an id, and sends it to the other nodes.
-    pub(crate) resignation: Option<Resignation>,
+    resignation: Option<Resignation>,
 }
 
 /// The state of one VIP that the old daemon passes to the new one in an upgrade, so that the VIP
@@ -100,7 +123,7 @@ impl SavedVip {
 impl VipInstance {
     /// Creates the state of a VIP that this node doesn't hold yet. Each hold of a VIP has a number,
     /// its term. This node's first one will be above `last_term`.
-    pub(crate) fn new(settings: VipSettings, last_term: u32) -> Self {
+    fn new(settings: VipSettings, last_term: u32) -> Self {
         Self {
             addresses: settings.addresses.as_slice().into(),
             addition: None,
@@ -122,7 +145,7 @@ impl VipInstance {
 
     /// Returns the VIP's state for the new daemon of an upgrade. Call this right after the lease of
     /// the VIP's addresses was renewed.
-    pub(crate) fn save(&self, context: &Context<'_>) -> SavedVip {
+    fn save(&self, context: &Context<'_>) -> SavedVip {
         SavedVip {
             election: self.election.save(&self.election_situation(context)),
             addresses: Some(self.addresses.to_vec()),
@@ -134,7 +157,7 @@ impl VipInstance {
         }
     }
 
-    pub(crate) fn restore(&mut self, saved: SavedVip, now: Time) {
+    fn restore(&mut self, saved: SavedVip, now: Time) {
         self.election = Election::restore(&saved.election);
         self.candidate.restore(saved.candidate);
         self.released = saved.released;
@@ -149,7 +172,7 @@ impl VipInstance {
 
     /// Applies the VIP's settings from a new configuration. Returns whether its addresses have
     /// changed, so that the guard process needs the new ones.
-    pub(crate) fn reload(&mut self, settings: VipSettings, now: Time) -> bool {
+    fn reload(&mut self, settings: VipSettings, now: Time) -> bool {
         let has_changed = settings.addresses != self.settings().addresses;
         // A port that leaves `local_ports` is served only by the holder from now on.
         self.resets.confirmed.other_ports &= settings.local_ports == self.settings().local_ports;
@@ -202,11 +225,7 @@ impl VipInstance {
 
     /// Handles a report of the guard process about the addresses that a reload has added to the
     /// VIP.
-    pub(crate) fn record_report_on_added_addresses(
-        &mut self,
-        report: VipReport,
-        context: &Context<'_>,
-    ) {
+    fn record_report_on_added_addresses(&mut self, report: VipReport, context: &Context<'_>) {
         let situation = self.election_situation(context);
         if let Some(addition) = &mut self.addition {
             addition.record_guard_report(report, &situation, &mut self.outputs);
@@ -214,7 +233,7 @@ impl VipInstance {
     }
 
     /// Requests the votes that this VIP's elections need, and gives back those that they don't.
-    pub(crate) fn update_votes(&mut self, quorum: &mut Quorum, now: Time) {
+    fn update_votes(&mut self, quorum: &mut Quorum, now: Time) {
         let id = self.id();
         let intent = self.election.vote_intent();
         let term = self
@@ -245,7 +264,7 @@ impl VipInstance {
             dead_interval: self.settings().dead_interval,
             vips: node.vip_count,
             started_at: node.started_at,
-            fence_closes_at: node.fence_closes_at,
+            fence_closes_at: node.fence.closes_at(),
             lost_majority_at: match self.released {
                 Some((at, Cause::NoMajority)) => at,
                 _ => Time::ZERO,
@@ -255,7 +274,7 @@ impl VipInstance {
 
     /// Returns this node's present results for the VIP's gateway, default routes, ports and
     /// listeners. Empty on a witness, a node that only votes.
-    pub(crate) fn measure_indicators(&mut self, context: &Context<'_>) -> Vec<IndicatorSample> {
+    fn measure_indicators(&mut self, context: &Context<'_>) -> Vec<IndicatorSample> {
         // The guard of a witness has no VIPs, so it reports neither their interfaces nor their gateways.
         if context.node.settings.witness {
             return Vec::new();
@@ -267,7 +286,7 @@ impl VipInstance {
     /// Makes this VIP's decisions for one round of the control loop: rank, election, hand-over, and
     /// the handling of its connections. `rebalance_target` is the node that should get this VIP, so
     /// that equal nodes hold equally many.
-    pub(crate) fn update(&mut self, rebalance_target: Option<MemberId>, context: &Context<'_>) {
+    fn update(&mut self, rebalance_target: Option<MemberId>, context: &Context<'_>) {
         let order = self
             .candidate
             .update(self.state(), self.is_holding(), context);
@@ -380,11 +399,16 @@ impl VipInstance {
 
     fn presence_inputs(&self, context: &Context<'_>) -> PresenceInputs<'_> {
         let ineligibility = self.candidate.ineligibility;
+        let holder = self.holder(context).filter(|id| *id != context.me);
+        let members = &context.node.members;
+        let of_holder = holder.and_then(|id| members.advertised_vip_entry(id, self.id()));
         PresenceInputs {
             vip: self.settings(),
             ineligibility,
             lacks_network: self.candidate.lacks_network(),
-            holder: self.holder(context).filter(|id| *id != context.me),
+            holder,
+            is_holder_new: of_holder
+                .is_some_and(|entry| entry.held_for < context.node.timing.hang_timeout),
             may_serve: self.settings().is_all_active
                 && ineligibility.is_none()
                 && !self.ring_view.is_refused,
@@ -444,8 +468,15 @@ impl VipInstance {
             .order_resets_if_due(self.id(), cuts, counts, context.now, &mut self.outputs);
     }
 
+    /// Handles the guard's report that it has added the addresses.
+    fn record_new_hold(&mut self, until: Time, context: &Context<'_>) {
+        self.run_election_step(context, |election, situation| {
+            election.handle_hold_confirmed(until, situation);
+        });
+    }
+
     /// Handles the guard's report that it has removed the addresses as ordered.
-    pub(crate) fn record_addresses_released(&mut self, context: &Context<'_>) {
+    fn record_addresses_released(&mut self, context: &Context<'_>) {
         // A release that is reported during an acquisition belongs to an earlier order.
         if !self.election.is_acquiring() {
             self.record_hold_lost(Cause::GuardLost, context);
@@ -454,7 +485,7 @@ impl VipInstance {
 
     /// Handles the guard's report that the VIP's addresses are no longer on the interface, or that
     /// it could not add them.
-    pub(crate) fn record_hold_lost(&mut self, cause: Cause, context: &Context<'_>) {
+    fn record_hold_lost(&mut self, cause: Cause, context: &Context<'_>) {
         self.candidate.record_lost_addresses(cause, context.now);
         // Update the eligibility first. The cause of the loss, such as a link that went down, may
         // have been reported since the last decision.
@@ -467,12 +498,7 @@ impl VipInstance {
     /// Handles the guard's report that it has sent the ARP or ND probe for the VIP that was ordered
     /// at `requested_at`. `senders` are other machines that have just probed the address
     /// themselves.
-    pub(crate) fn record_probe_sent(
-        &mut self,
-        requested_at: Time,
-        senders: &[Mac],
-        context: &Context<'_>,
-    ) {
+    fn record_probe_sent(&mut self, requested_at: Time, senders: &[Mac], context: &Context<'_>) {
         self.run_election_step(context, |election, situation| {
             election.handle_probe_confirmed(requested_at, situation);
         });
@@ -491,7 +517,7 @@ impl VipInstance {
     /// Handles the guard's report that the machine `mac` has answered a probe for the VIP's
     /// address, or has announced the address. `by_ip` is true if the address has also answered an
     /// ICMP echo request, so that the packet isn't forged.
-    pub(crate) fn record_address_in_use(&mut self, mac: Mac, by_ip: bool, context: &Context<'_>) {
+    fn record_address_in_use(&mut self, mac: Mac, by_ip: bool, context: &Context<'_>) {
         self.run_election_step(context, |election, situation| {
             election.handle_probe_reply(mac, by_ip, situation);
         });
@@ -539,7 +565,7 @@ impl VipInstance {
 
     /// Handles the guard's report that the kernel refuses to hide the VIP's addresses, which is to
     /// keep them without answering ARP or ND. The node then gives the addresses up.
-    pub(crate) fn record_arp_hiding_refused(&mut self, context: &Context<'_>) {
+    fn record_arp_hiding_refused(&mut self, context: &Context<'_>) {
         if self.has_addresses_hidden_from_arp() {
             self.presence = AddressPresence::after_arp_hiding_refused(context.now);
         }
@@ -583,6 +609,32 @@ impl VipInstance {
             && additions.all(|addition| addition.election.has_no_pending_order())
     }
 
+    /// Why this node is no candidate for the VIP; `None` if it is one.
+    pub fn ineligibility(&self) -> Option<Cause> {
+        self.candidate.ineligibility
+    }
+
+    /// Whether this node would take the VIP over, but another machine still answers for the address.
+    pub fn is_address_answered_by_other_host(&self) -> bool {
+        self.election.is_address_answered_by_other_host()
+    }
+
+    /// What a new guard takes over of this VIP. `fence_closes_at` is the node's.
+    pub(crate) fn inheritance(&self, fence_closes_at: Time, now: Time) -> InheritedVip {
+        let until = self.hold_expires_at().filter(|until| now < *until);
+        InheritedVip {
+            hold: until.map(|until| InheritedHold {
+                until,
+                fence_closes_at,
+                term: self.term(),
+            }),
+            is_hidden: self.has_addresses_hidden_from_arp(),
+            ring: self.ring_view.ring,
+            peer: self.ring_view.peer,
+            routed_until: self.ring_view.routed_until,
+        }
+    }
+
     /// Whether `notify` commands run after the VIP's transitions.
     pub fn has_notify(&self) -> bool {
         self.settings().has_notify
@@ -623,13 +675,35 @@ impl VipInstance {
 
     /// The VIP's holder, if one is known that may be alive. That can be this node.
     pub(crate) fn holder(&self, context: &Context<'_>) -> Option<MemberId> {
-        self.election.holder(&self.election_situation(context))
+        self.election
+            .holder(self.id(), context.me, context.members, context.now)
     }
 
     /// Whether the kernel has the VIP's addresses but answers no ARP or ND for them. That lets a
     /// node serve connections without being the holder.
     pub fn has_addresses_hidden_from_arp(&self) -> bool {
         self.presence.is_hidden_from_arp()
+    }
+
+    /// Whether the packets of this node's clients at the VIP arrive here.
+    pub(crate) fn client_packets(&self, context: &Context<'_>) -> ClientPackets {
+        let ring = self.ring_view.ring;
+        let arrive = match self.presence {
+            AddressPresence::Absent { .. } | AddressPresence::Resetting { .. } => {
+                return ClientPackets::Unused;
+            }
+            AddressPresence::Lost | AddressPresence::Paused { .. } => false,
+            AddressPresence::Holding => {
+                let mut holders = context.members.holders(self.id());
+                !holders.any(|other| other.member.is_alive(context.now))
+            }
+            AddressPresence::Serving { .. } | AddressPresence::Draining(_) => ring.next.is_some(),
+        };
+        if arrive && self.link() == LinkState::Up && !self.candidate.lacks_network() {
+            ClientPackets::Arrive
+        } else {
+            ClientPackets::Missed
+        }
     }
 
     /// The open connections through this node, by the latest count, while the VIP drains here after
@@ -644,11 +718,6 @@ impl VipInstance {
         } else {
             None
         }
-    }
-
-    pub(crate) fn awaits_count_of_draining_connections(&self, now: Time) -> bool {
-        self.presence
-            .awaits_count_of_draining_connections(&self.resets, now)
     }
 
     /// This node's place in the ring, the chain of the nodes that have connections of the VIP:
@@ -778,7 +847,7 @@ impl VipInstance {
     pub(crate) fn advertisement(&self, context: &Context<'_>) -> VipAdvertisement {
         let own = &self.candidate;
         let rank = self.candidate.rank(context);
-        let holder = election::best_living_holder(context.members, self.id(), context.now);
+        let holder = chinthe_election::best_living_holder(context.members, self.id(), context.now);
         let reported_holder = holder.map(|holder| Holder {
             member: holder.id,
             term: holder.vip.term,
@@ -816,7 +885,7 @@ impl VipInstance {
     }
 
     /// The parts of an advertisement that the other nodes have to receive at once when they change.
-    pub(crate) fn urgent_advertisement_fields(&self) -> impl PartialEq + use<> {
+    fn urgent_advertisement_fields(&self) -> impl PartialEq + use<> {
         let Self {
             candidate,
             election,
@@ -850,7 +919,7 @@ impl VipInstance {
 
     /// Until when the control loop may skip [`update`](Self::update), unless an input arrives or
     /// the VIP's deadline passes. That is the present time if the VIP's state isn't stable.
-    pub(crate) fn may_skip_updates_until(&self, context: &Context<'_>) -> Time {
+    fn may_skip_updates_until(&self, context: &Context<'_>) -> Time {
         let is_stable = self.election.is_stable(&self.election_situation(context))
             && self.candidate.is_stable(context)
             && self.hand_over_refusal.is_none()
@@ -869,7 +938,7 @@ impl VipInstance {
     }
 
     /// When [`VipInstance::update`] is due even if nothing happens.
-    pub(crate) fn deadline(&self, context: &Context<'_>) -> Option<Time> {
+    fn deadline(&self, context: &Context<'_>) -> Option<Time> {
         [
             self.election.deadline(),
             self.addition

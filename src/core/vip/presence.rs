@@ -9,18 +9,18 @@
 //!
 //! Each state leads to Holding when the election gives this node the VIP.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::drain::{DEFAULT_LIMIT, Drain};
 use super::resets::{ConnectionResets, ConnectionsToEnd};
-use crate::event::Output;
-use crate::guard::ConnectionsToReset;
 use crate::local::Context;
 use crate::model::timing::ARP_CONVERGENCE;
-use crate::model::{Cause, MemberId, ServiceId, Time, Tracked, VipSettings, Weight};
+use crate::model::{Cause, MemberId, Time, Tracked, VipSettings, Weight};
+use crate::output::Output;
 use crate::policy::PriorityContribution;
+use chinthe_election::guard::ConnectionsToReset;
 
 /// The shortest time for which a node keeps a VIP's addresses after it has reset their connections.
 /// The kernel can't send the TCP resets without the addresses.
@@ -56,23 +56,6 @@ pub(super) enum AddressPresence {
     Resetting { since: Time },
 }
 
-/// The timers for the connections that stay open on this node after it has stopped getting a VIP's
-/// new clients.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Drain {
-    /// When the draining began. The `drain_timeout` of the VIP and of each service counts from
-    /// then.
-    since: Time,
-    /// If this node has released the VIP because of a fault: when it stops waiting for another node
-    /// to take the VIP. `None` once one has, because that node passes the connections' packets on.
-    ends_at: Option<Time>,
-    /// The services whose connections are cut: their `drain_timeout` is over, or they allow one
-    /// writer and the holder uses another backend.
-    #[serde(skip)]
-    expired: BTreeSet<ServiceId>,
-}
-
 /// The inputs of the state machine for a VIP's addresses and connections, apart from those that all
 /// VIPs of the node share.
 #[derive(Clone, Copy)]
@@ -84,6 +67,8 @@ pub(super) struct PresenceInputs<'a> {
     pub(super) lacks_network: bool,
     /// The other node that holds the VIP.
     pub(super) holder: Option<MemberId>,
+    /// That node has held the VIP for less than `hang_timeout`, the length of a pause.
+    pub(super) is_holder_new: bool,
     /// The VIP has `active = "all"`, and this node is eligible and can pass packets on.
     pub(super) may_serve: bool,
     pub(super) ring_works: bool,
@@ -157,11 +142,7 @@ impl AddressPresence {
         facts: PresenceInputs<'_>,
         context: &Context<'_>,
     ) -> Self {
-        let drain = Drain {
-            since: context.now,
-            ends_at,
-            ..Drain::default()
-        };
+        let drain = Drain::new(context.now, ends_at);
         if facts.lacks_network {
             let until = context.now + context.node.timing.max_failback_time();
             Self::Paused { until, drain }
@@ -187,15 +168,26 @@ impl AddressPresence {
         {
             *until = now + timing.max_failback_time();
         }
+        let has_moved = matches!(self, Self::Draining(_));
         if let Self::Paused { drain, .. } | Self::Draining(drain) = self
             && !facts.may_serve
         {
-            drain.update(facts, context, outputs);
+            if facts.holder.is_some() && !facts.lacks_network {
+                drain.stop_waiting_for_holder();
+            }
+            drain.update(facts.vip, facts.holder, has_moved, context, outputs);
         }
         if let Some(next) = self.next_state(resets, facts, context) {
             *self = next;
             // No state returns while the facts stay the same, so this ends.
             self.update(resets, facts, context, outputs);
+        }
+    }
+
+    /// Records a new client on this node that has not reached the holder.
+    pub(super) fn record_own_client(&mut self, now: Time) {
+        if let Self::Draining(drain) = self {
+            drain.record_own_client(now);
         }
     }
 
@@ -226,6 +218,10 @@ impl AddressPresence {
             _ if facts.may_serve => Some(Self::SERVING),
             Self::Lost => match wait_for_network_restart_until(facts, context) {
                 Some(ends_at) => Some(Self::draining_or_paused(Some(ends_at), facts, context)),
+                // The holder's messages can arrive before this node knows that its network is back.
+                None if has_outage_hit_all_nodes(facts) => {
+                    (!facts.lacks_network).then(|| Self::Draining(Drain::new(now, None)))
+                }
                 None => facts.holder.map(|_| resetting),
             },
             Self::Paused { .. } | Self::Draining(_) if is_stopping => Some(resetting),
@@ -238,7 +234,7 @@ impl AddressPresence {
             Self::Draining(_) if !facts.ring_works || !facts.vip.drains_after_move() => {
                 Some(resetting)
             }
-            // All `drain_timeout`s are over, so no connection may stay.
+            // The time of all connections is over.
             Self::Draining(_) if cuts.services && cuts.programs.local_ports => Some(resetting),
             Self::Draining(drain) => {
                 // New connections can begin until all clients have learned the new holder.
@@ -273,9 +269,10 @@ impl AddressPresence {
             Self::Serving { .. } if vip.is_routed => cuts.programs.stranded = true,
             Self::Serving { paused_until } => {
                 let has_moved = facts.holder.is_some() && now >= *paused_until;
+                let recently = vip.drain_timeout.unwrap_or(DEFAULT_LIMIT);
                 let has_held = facts
                     .released
-                    .is_some_and(|(at, _)| now.since(at) < vip.drain_timeout);
+                    .is_some_and(|(at, _)| now.since(at) < recently);
                 cuts.services = has_moved && has_held && !facts.ring_works;
                 cuts.programs = ConnectionsToReset {
                     stranded: true,
@@ -286,9 +283,10 @@ impl AddressPresence {
             Self::Paused { drain, .. } | Self::Draining(drain) => {
                 let has_moved = matches!(self, Self::Draining(_));
                 let age = now.since(drain.since);
-                let is_late = has_moved && (!vip.has_local_ports() || age >= vip.drain_timeout);
+                let is_late =
+                    has_moved && (!vip.has_local_ports() || drain.is_over_at_local_ports());
                 cuts.services = if vip.has_service() {
-                    drain.expired.len() == context.node.settings.services.len()
+                    drain.is_over_for_all_services(context)
                 } else {
                     is_late
                 };
@@ -325,43 +323,6 @@ impl AddressPresence {
     }
 }
 
-impl Drain {
-    fn has_wait_for_holder_expired(&self, now: Time) -> bool {
-        self.ends_at.is_some_and(|at| now >= at)
-    }
-
-    /// Stops waiting for another node to take the VIP if one has. Orders the proxy to close the
-    /// connections of each service whose `drain_timeout` has just ended, or that allows one writer
-    /// while the holder uses another backend.
-    fn update(
-        &mut self,
-        facts: PresenceInputs<'_>,
-        context: &Context<'_>,
-        outputs: &mut Vec<Output>,
-    ) {
-        if facts.holder.is_some() && !facts.lacks_network {
-            self.ends_at = None;
-        }
-        if !facts.vip.has_service() {
-            return;
-        }
-        let services = context.node.configured_services();
-        let over = services.filter(|(settings, service)| {
-            context.now.since(self.since) >= settings.drain_timeout
-                || facts
-                    .holder
-                    .is_some_and(|holder| service.holder_uses_other_backends(settings, holder))
-        });
-        let expired: BTreeSet<ServiceId> = over.map(|(settings, _)| settings.id).collect();
-        let new = expired.difference(&self.expired);
-        outputs.extend(new.map(|service| Output::CutConnections {
-            vip: facts.vip.id,
-            service: Some(*service),
-        }));
-        self.expired = expired;
-    }
-}
-
 /// How long a node that has released a VIP because of a fault keeps the addresses, for its open
 /// connections, while no other node holds the VIP. `None` if it gives them up at once.
 fn time_to_wait_for_new_holder(
@@ -375,7 +336,9 @@ fn time_to_wait_for_new_holder(
         _ if !has_failed_check(vip, context) => None,
         // Keep the connections at `local_ports`: the tracked check may recover, or another node may
         // become able to take the VIP.
-        _ if vip.has_local_ports() => Some(vip.drain_timeout.max(RESET_TIME)),
+        _ if vip.has_local_ports() => {
+            Some(vip.drain_timeout.unwrap_or(Duration::MAX).max(RESET_TIME))
+        }
         _ => Some(RESET_TIME),
     }
 }
@@ -392,6 +355,15 @@ fn wait_for_network_restart_until(
     let ends_at = released_at + context.node.timing.hang_timeout;
     let is_restart = cause == Cause::AddressRemoved && facts.lacks_network;
     (is_restart && context.now < ends_at).then_some(ends_at)
+}
+
+/// Whether this node has lost its network, and the holder has taken the VIP only now, as after the
+/// restart of a switch. No node has answered the clients meanwhile, so their connections are intact.
+fn has_outage_hit_all_nodes(facts: PresenceInputs<'_>) -> bool {
+    let had_outage = facts
+        .released
+        .is_some_and(|(_, cause)| cause.is_network_fault());
+    had_outage && facts.is_holder_new
 }
 
 /// Whether a tracked `[[check]]` has a result that makes this node ineligible, as a failed one

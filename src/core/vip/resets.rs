@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use crate::event::Output;
-use crate::guard::ConnectionsToReset;
 use crate::model::timing::ARP_CONVERGENCE;
 use crate::model::{Time, VipId};
+use crate::output::Output;
+use chinthe_election::guard::ConnectionsToReset;
 
 /// The time after which the order to reset and count a VIP's connections is repeated.
 const INTERVAL: Duration = Duration::from_secs(1);

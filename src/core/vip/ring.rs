@@ -28,14 +28,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::election::Rank;
-use crate::event::Output;
-use crate::guard::{ConnectionShares, Ring, SpreadCheckResult, VipOrder};
 use crate::local::Context;
-use crate::members::MemberWithVipEntry;
 use crate::model::timing::HOLD_RENEWAL;
 use crate::model::{Cause, Mac, MemberId, Time, VipAdvertisement, VipId, VipSettings};
+use crate::output::Output;
 use crate::policy::ActiveActiveRank;
+use chinthe_election::Rank;
+use chinthe_election::guard::{ConnectionShares, Ring, SpreadCheckResult, VipOrder};
+use chinthe_election::members::MemberWithVipEntry;
 
 /// When a node that has connections of the VIP has been silent for this many of its advertisement
 /// intervals, the other nodes stop resetting unknown connections, which may be that node's. The
@@ -171,18 +171,19 @@ impl PacketPassingRingView {
             Vec::new()
         };
 
-        let ring = if is_member {
+        let mut ring = if is_member {
             self.find_place_in_packet_passing_ring(role.mac, &others, context)
         } else {
             self.leave_packet_passing_ring()
         };
-        if std::mem::replace(&mut self.ring, ring) != ring {
-            outputs.push(Output::Order(vip.id, VipOrder::SetRing(ring)));
-        }
 
         let others: Vec<_> = others.into_iter().filter(|other| other.has_share).collect();
         self.serves =
             vip.is_all_active && self.may_get_new_connections(vip, role, &others, context);
+        ring.shares_new_clients = self.serves && role.is_hidden;
+        if std::mem::replace(&mut self.ring, ring) != ring {
+            outputs.push(Output::Order(vip.id, VipOrder::SetRing(ring)));
+        }
         self.serving = others
             .iter()
             .map(|other| other.id)
@@ -333,6 +334,7 @@ impl PacketPassingRingView {
             next: Some(next),
             steps: (self.others.len() + 1).min(Ring::MAX_STEPS.into()) as u8,
             is_in_doubt: now < self.doubts_until || others.iter().any(|other| other.is_doubted),
+            shares_new_clients: false,
         }
     }
 

@@ -3,14 +3,17 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use crate::event::{Input, Output};
-use crate::guard::VipOrder;
+use crate::Input;
+use crate::PeerInput;
+use crate::VipInput;
 use crate::ideal_guard_reply;
 use crate::model::{
     Advertisement, Cause, Incarnation, LastSeen, LinkState, Mac, MemberId, Message, PreemptPolicy,
     ProbeMethod, Resignation, Settings, Time, VipAdvertisement, VipId, VipSettings, VipState,
 };
-use crate::{Core, MemberState};
+use crate::output::Output;
+use crate::{Core, MemberState, NodeInput, Transfers};
+use chinthe_election::guard::VipOrder;
 
 const VIP: VipId = VipId(1);
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -59,7 +62,7 @@ impl TestNode {
             has_notify: false,
             notify_timeout: Duration::from_secs(60),
             follows_primary: false,
-            drain_timeout: Duration::from_secs(3600),
+            drain_timeout: None,
             is_all_active: false,
             spreads_by_source: false,
             path_check: None,
@@ -76,6 +79,7 @@ impl TestNode {
             address: address(ME),
             version: String::new(),
             sync_timeout: Duration::ZERO,
+            kept_override_ends: 500,
             config: [0; 8],
             voters: None,
             hang_timeout: Duration::from_millis(250),
@@ -101,11 +105,13 @@ impl TestNode {
             announcements: 0,
             has_address: false,
         };
-        node.handle(Input::Link {
-            vip: VIP,
-            state: LinkState::Up,
-            mac: MAC,
-        });
+        node.handle(Input::Vip(
+            VIP,
+            VipInput::Link {
+                state: LinkState::Up,
+                mac: MAC,
+            },
+        ));
         node
     }
 
@@ -120,15 +126,15 @@ impl TestNode {
             let announces = matches!(output, Output::Order(_, VipOrder::Announce { .. }));
             self.announcements += usize::from(announces);
             let answer = match ideal_guard_reply(&output) {
-                Some(Input::AddressProbed {
-                    vip, requested_at, ..
-                }) => Input::AddressProbed {
+                Some(Input::Vip(vip, VipInput::AddressProbed { requested_at, .. })) => Input::Vip(
                     vip,
-                    requested_at,
-                    competitors: self.probed_by.clone(),
-                },
+                    VipInput::AddressProbed {
+                        requested_at,
+                        competitors: self.probed_by.clone(),
+                    },
+                ),
                 Some(answer) => {
-                    self.has_address = matches!(answer, Input::Held { .. });
+                    self.has_address = matches!(answer, Input::Vip(_, VipInput::Held { .. }));
                     answer
                 }
                 None => continue,
@@ -136,9 +142,9 @@ impl TestNode {
             self.core.handle(answer, self.now);
             if let Output::Order(vip, VipOrder::Probe(target, _)) = output {
                 self.probes.push(target.is_broadcast);
-                let reply =
-                    self.answered_by
-                        .map(|(mac, by_ip)| Input::AddressAnswered { vip, mac, by_ip });
+                let reply = self
+                    .answered_by
+                    .map(|(mac, by_ip)| Input::Vip(vip, VipInput::AddressAnswered { mac, by_ip }));
                 if let Some(reply) = reply {
                     self.core.handle(reply, self.now);
                 }
@@ -173,13 +179,13 @@ impl TestNode {
         };
         let message = Message::Advertisement(advertisement);
         let incarnation = Incarnation::default();
-        Some(Input::Received {
+        Some(Input::Peer(PeerInput::Received {
             from: OTHER,
             address: address(OTHER),
             incarnation,
             message,
             age: Duration::ZERO,
-        })
+        }))
     }
 
     fn run_for(&mut self, time: Duration) {
@@ -220,10 +226,10 @@ impl TestNode {
             term: 1,
             successor: None,
         };
-        self.handle(Input::GuardResigned {
+        self.handle(Input::Peer(PeerInput::GuardResigned {
             of: OTHER,
             resignation,
-        });
+        }));
     }
 }
 
@@ -286,7 +292,8 @@ fn replies_delay_a_takeover_for_one_address_lifetime_and_for_ever_only_with_icmp
     };
     let lifetime = TestNode::new(None)
         .core
-        .timing()
+        .node()
+        .timing
         .max_address_lifetime()
         .as_secs();
     assert_eq!(time(after_last_advertisement(), LOWER_MAC, false), lifetime);
@@ -314,18 +321,18 @@ fn replies_delay_a_takeover_for_one_address_lifetime_and_for_ever_only_with_icmp
 fn a_draining_node_that_gets_replies_for_the_stale_time_ends_its_draining_and_can_see_that_they_are_forged()
  {
     let mut node = TestNode::new(Some(on_other_node(VipState::Active, 1)));
-    node.core.vips[0].candidate.settings.is_all_active = true;
+    node.core.vips.first_mut().candidate.settings.is_all_active = true;
     node.run_for(INTERVAL * 30 + STEP);
     node.other = None;
     node.answered_by = Some((LOWER_MAC, true));
-    node.run_for(node.core.timing().max_stale_address_time());
+    node.run_for(node.core.node().timing.max_stale_address_time());
     assert!(node.core.vips()[0].has_addresses_hidden_from_arp());
     node.run_for(INTERVAL * 5);
     assert!(!node.core.vips()[0].has_addresses_hidden_from_arp());
     node.answered_by = Some((LOWER_MAC, false));
     assert_eq!(
         node.time_until_active().as_secs(),
-        node.core.timing().max_address_lifetime().as_secs()
+        node.core.node().timing.max_address_lifetime().as_secs()
     );
 }
 
@@ -335,11 +342,13 @@ fn only_the_confirmation_of_the_latest_probe_counts() {
     for _ in 0..4000 {
         node.now = node.now + STEP;
         node.core.handle(
-            Input::AddressProbed {
-                vip: VIP,
-                requested_at: Time::ZERO,
-                competitors: Vec::new(),
-            },
+            Input::Vip(
+                VIP,
+                VipInput::AddressProbed {
+                    requested_at: Time::ZERO,
+                    competitors: Vec::new(),
+                },
+            ),
             node.now,
         );
     }
@@ -353,7 +362,11 @@ fn probes_from_lower_mac_addresses_delay_a_node_for_one_address_lifetime() {
     let alone = time(&[]);
     assert_eq!(time(&[HIGHER_MAC]), alone);
     let forged: Vec<Mac> = (0..16).map(|last| Mac([0, 0, 0, 0, 0, last])).collect();
-    let lifetime = TestNode::new(None).core.timing().max_address_lifetime();
+    let lifetime = TestNode::new(None)
+        .core
+        .node()
+        .timing
+        .max_address_lifetime();
     for delayed in [time(&[HIGHER_MAC, LOWER_MAC]), time(&forged)] {
         assert!(
             (lifetime..lifetime + INTERVAL).contains(&delayed.saturating_sub(alone)),
@@ -374,10 +387,12 @@ fn an_address_that_another_program_removes_comes_back_at_once() {
     node.time_until_active();
     for removal in 1..=3 {
         node.has_address = false;
-        node.handle(Input::HoldLost {
-            vip: VIP,
-            cause: Cause::AddressRemoved,
-        });
+        node.handle(Input::Vip(
+            VIP,
+            VipInput::HoldLost {
+                cause: Cause::AddressRemoved,
+            },
+        ));
         node.run_for(STEP * 12);
         assert_eq!(
             node.has_address,
@@ -397,17 +412,19 @@ fn a_removed_address_stays_away_if_another_node_holds_the_vip_by_now() {
     node.time_until_active();
     node.has_address = false;
     node.core.record(
-        Input::HoldLost {
-            vip: VIP,
-            cause: Cause::AddressRemoved,
-        },
+        Input::Vip(
+            VIP,
+            VipInput::HoldLost {
+                cause: Cause::AddressRemoved,
+            },
+        ),
         node.now,
     );
     node.other = Some(on_other_node(VipState::Active, 2));
     node.advertise();
     node.run_for(INTERVAL);
     assert!(!node.has_address);
-    assert_eq!(node.core.holder(VIP, node.now), Some(OTHER));
+    assert_eq!(node.core.holders().of(VIP, node.now), Some(OTHER));
 }
 
 #[test]
@@ -439,11 +456,7 @@ fn a_late_copy_of_a_guard_s_resignation_does_not_hide_a_daemon_that_works_again(
 fn a_holder_defends_its_address_against_a_silent_member_only_after_the_time_for_an_advertisement() {
     let mut node = after_last_advertisement();
     node.run_for(Duration::from_secs(3));
-    let answered_by = |mac| Input::AddressAnswered {
-        vip: VIP,
-        mac,
-        by_ip: true,
-    };
+    let answered_by = |mac| Input::Vip(VIP, VipInput::AddressAnswered { mac, by_ip: true });
     node.handle(answered_by(LOWER_MAC));
     node.run_for(INTERVAL);
     assert_eq!((node.state(), node.announcements), (VipState::Active, 0));
@@ -467,17 +480,19 @@ fn a_silent_holder_counts_as_the_holder_only_until_it_is_replaced() {
     node.other = None;
     node.run_for(INTERVAL / 2 + STEP * 2);
     assert_eq!(
-        (state(&node), node.core.holder(VIP, node.now)),
+        (state(&node), node.core.holders().of(VIP, node.now)),
         (MemberState::Suspect, Some(OTHER))
     );
     node.time_until_active();
-    node.handle(Input::Link {
-        vip: VIP,
-        state: LinkState::Down,
-        mac: MAC,
-    });
+    node.handle(Input::Vip(
+        VIP,
+        VipInput::Link {
+            state: LinkState::Down,
+            mac: MAC,
+        },
+    ));
     assert_eq!(
-        (state(&node), node.core.holder(VIP, node.now)),
+        (state(&node), node.core.holders().of(VIP, node.now)),
         (MemberState::Suspect, None)
     );
 }
@@ -506,4 +521,31 @@ fn a_new_daemon_replaces_a_silent_holder_as_fast_as_the_old_one() {
         node.time_until_active()
     };
     assert_eq!(time(true), time(false));
+}
+
+#[test]
+fn a_vip_that_has_had_no_holder_waits_for_a_starting_node_only_if_that_is_better() {
+    let time_beside_starting = |effective_priority| {
+        let other = VipAdvertisement {
+            starting: true,
+            effective_priority,
+            ..on_other_node(VipState::Initialize, 0)
+        };
+        time_beside(Some(other), &[])
+    };
+    let (worse, better) = (time_beside_starting(50), time_beside_starting(200));
+    assert!(worse + INTERVAL * 5 < better, "{worse:?}, {better:?}");
+}
+
+#[test]
+fn a_starting_node_is_a_candidate_only_when_it_has_the_forwarded_connections_of_the_holder() {
+    let mut node = TestNode::new(Some(on_other_node(VipState::Active, 1)));
+    let mut transfers = Transfers::default();
+    node.handle(Input::Node(NodeInput::Transfers(Some(transfers.clone()))));
+    node.run_for(Duration::from_secs(4));
+    assert_eq!(node.state(), VipState::Initialize);
+    transfers.received.insert(address(OTHER));
+    node.handle(Input::Node(NodeInput::Transfers(Some(transfers))));
+    node.run_for(INTERVAL);
+    assert_eq!(node.state(), VipState::Backup);
 }

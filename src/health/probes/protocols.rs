@@ -233,7 +233,6 @@ async fn mysql(
     tls: Option<&Session<'_>>,
 ) -> Outcome {
     const GREETING: u8 = 10;
-    const ANOTHER_METHOD: u8 = 0xfe;
     /// `CLIENT_LONG_PASSWORD` and `CLIENT_PLUGIN_AUTH`.
     const USUAL: u32 = 0x8_0001;
     const WITH_DATABASE: u32 = 0x8;
@@ -272,15 +271,71 @@ async fn mysql(
         login.push(0);
     }
     conversation.send(&mysql_frame(number, &login)).await?;
-    if receive_mysql_packet(conversation).await?.first() == Some(&ANOTHER_METHOD) {
-        conversation.send(&mysql_frame(number + 2, &[])).await?;
+    finish_mysql_login(conversation, number, user.is_some()).await
+}
+
+/// Answers the server's methods of authentication with no password, until its verdict. `number` is that
+/// of the last packet that was sent.
+///
+/// For an unknown user, `MariaDB` imitates one of its accounts. An answer that doesn't have the form of
+/// that account's method counts towards `max_connect_errors`.
+async fn finish_mysql_login(
+    conversation: &mut Conversation,
+    mut number: u8,
+    has_user: bool,
+) -> Outcome {
+    const ANOTHER_METHOD: u8 = 0xfe;
+    /// An account can have several methods, and PAM several prompts.
+    const MOST_ANSWERS: usize = 16;
+    /// PAM delays a refusal by seconds. Its prompt has shown that the server works.
+    const PAM_WAIT: std::time::Duration = std::time::Duration::from_millis(300);
+    /// The errors for an account whose method is too old, or is not loaded.
+    const UNUSABLE_METHOD: [u16; 3] = [1251, 1275, 1524];
+    let mut method = Vec::new();
+    for _ in 0..MOST_ANSWERS {
+        if !has_user
+            && method == b"dialog"
+            && tokio::time::timeout(PAM_WAIT, receive_mysql_packet(conversation))
+                .await
+                .is_err()
+        {
+            return Ok(());
+        }
+        let is_new_method = match receive_mysql_packet(conversation).await? {
+            [0, ..] => return conversation.send(MYSQL_QUIT).await,
+            // 28000 is the SQL state for a refused login.
+            [MYSQL_ERROR, low, high, state @ ..]
+                if !has_user
+                    && (state.starts_with(b"#28000")
+                        || UNUSABLE_METHOD.contains(&u16::from_le_bytes([*low, *high]))) =>
+            {
+                return Ok(());
+            }
+            [ANOTHER_METHOD, request @ ..] => {
+                method = request
+                    .split(|byte| *byte == 0)
+                    .next()
+                    .unwrap_or_default()
+                    .to_vec();
+                true
+            }
+            [1..ANOTHER_METHOD, ..] if !method.is_empty() => false,
+            _ => break,
+        };
+        let length = match &method[..] {
+            b"client_ed25519" => 64,
+            // The first answer asks for the salt.
+            b"parsec" if !is_new_method => 96,
+            // An empty text with its terminator.
+            b"dialog" | b"mysql_clear_password" => 1,
+            _ => 0,
+        };
+        number += 2;
+        conversation
+            .send(&mysql_frame(number, &vec![0; length]))
+            .await?;
     }
-    match receive_mysql_packet(conversation).await? {
-        [0, ..] => conversation.send(MYSQL_QUIT).await,
-        // An error with the SQL state for a refused login.
-        [MYSQL_ERROR, _, _, b'#', b'2', b'8', b'0', b'0', b'0', ..] if user.is_none() => Ok(()),
-        _ => Err(mysql_failure(conversation.answer())),
-    }
+    Err(mysql_failure(conversation.answer()))
 }
 
 /// Sends a login and its end without waiting for the greeting. Every packet but an error is a

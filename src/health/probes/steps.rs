@@ -5,7 +5,7 @@ use std::task::{Poll, ready};
 
 use crate::transport::connection::Session;
 use crate::transport::conversation::{self, Conversation};
-use crate::transport::failure::wrong_answer;
+use crate::transport::failure::{without_sent_arguments, wrong_answer};
 use crate::transport::http::{self, Answer};
 use chinthe_config::{Expect, Expected, Pattern, Step};
 use chinthe_core::CheckFailure;
@@ -22,6 +22,15 @@ pub(crate) type Outcome = Result<Passed, CheckFailure>;
 
 /// Carries out the steps. The last answer decides whether the backend is drained.
 pub(crate) async fn run(
+    steps: &[Step],
+    session: &Session<'_>,
+    conversation: &mut Conversation,
+) -> Outcome {
+    let outcome = run_in_order(steps, session, conversation).await;
+    outcome.map_err(|failure| without_sent_arguments(failure, steps))
+}
+
+async fn run_in_order(
     steps: &[Step],
     session: &Session<'_>,
     conversation: &mut Conversation,

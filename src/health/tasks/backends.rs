@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::closed_udp_ports::ClosedPorts;
+use super::lookups::Lookups;
 use super::names::{Addresses, Known};
 use super::schedule::Schedule;
 use super::{HealthReport, Reporter, Task};
@@ -106,6 +107,7 @@ impl BackendCheck {
         target: CheckedBackend,
         number: usize,
         before: Option<Self>,
+        lookups: &Lookups,
         report: &Reporter,
     ) -> Self {
         let before = before.filter(|before| {
@@ -113,7 +115,7 @@ impl BackendCheck {
         });
         let addresses = match before {
             Some(before) => before.addresses,
-            None => Addresses::of(&target.endpoint, target.family, target.id, report),
+            None => Addresses::of(&target.endpoint, target.family, target.id, lookups, report),
         };
         let mut check = Self {
             target: Arc::new(target),
@@ -138,7 +140,7 @@ impl BackendCheck {
     pub(crate) fn set_paused(&mut self, paused: bool, report: &Reporter) {
         if paused {
             self.task = None;
-        } else if self.task.is_none() {
+        } else {
             self.spawn(Duration::ZERO, report);
         }
     }

@@ -2,11 +2,12 @@
 
 pub(super) mod backends;
 pub(super) mod closed_udp_ports;
+pub(super) mod lookups;
+pub(super) mod name_servers;
 pub(super) mod names;
 pub(super) mod notify;
 pub(super) mod path_checks;
 pub(super) mod schedule;
-pub(super) mod service_records;
 pub(super) mod tracked;
 
 use std::sync::Arc;
@@ -41,10 +42,12 @@ pub enum HealthReport {
         /// [`HealthChecks::run_now`](crate::HealthChecks::run_now) has caused the run.
         is_extra: bool,
     },
-    /// The file of a `[[check]]` is empty, as it is while a job runs that writes it with `>`.
-    EmptyFile {
+    /// The file of a `[[check]]` has no number.
+    NoNumber {
         /// The check.
         check: CheckId,
+        /// The file is empty, as it is while a job runs that writes it with `>`.
+        is_empty: bool,
     },
     /// The commands of `notify` have ended.
     Notified {

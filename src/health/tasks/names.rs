@@ -1,26 +1,24 @@
-//! The addresses of the backends' names: a task for each name looks it up again and again.
+//! The addresses of the backends' names: a task for each backend follows the lookups of its name.
 //!
 //! Health checks never wait for a name server. A name keeps its last known addresses while its
 //! lookups fail.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 
-use super::service_records::{self, ServiceRecord};
+use super::lookups::{Lookups, Query, Subscriptions};
+use super::name_servers::ServiceRecord;
 use super::{HealthReport, Reporter, Task};
 use chinthe_config::{Endpoint, Family};
 use chinthe_core::{BackendId, ResolvedAddress};
 
-/// From the end of one lookup to the start of the next.
-const INTERVAL: Duration = Duration::from_secs(2);
 /// A backend uses no more addresses than this.
 const MAX_ADDRESSES: usize = 64;
+/// More than [`MAX_ADDRESSES`], because the host of an SRV record may have no address.
+const MAX_RECORDS: usize = 2 * MAX_ADDRESSES;
 
 /// The addresses of one backend. `None` until the first lookup has ended, which may have found
 /// none.
@@ -57,6 +55,7 @@ impl Addresses {
         endpoint: &Endpoint,
         family: Family,
         backend: BackendId,
+        lookups: &Lookups,
         report: &Reporter,
     ) -> Self {
         let name = match endpoint {
@@ -70,8 +69,9 @@ impl Addresses {
             Endpoint::Service(name) => Name::of_service(name),
         };
         let (found, known) = watch::channel(None);
-        let lookups = look_up_repeatedly(
+        let lookups = follow_lookups(
             name,
+            Subscriptions::new(lookups),
             family,
             family.qualify(endpoint),
             backend,
@@ -86,20 +86,25 @@ impl Addresses {
 }
 
 /// The addresses that a backend has now; none if the lookup fails.
-pub(crate) async fn look_up_once(endpoint: &Endpoint, family: Family) -> Vec<SocketAddr> {
+pub(crate) async fn look_up_once(
+    endpoint: &Endpoint,
+    family: Family,
+    lookups: &Lookups,
+) -> Vec<SocketAddr> {
     let mut name = match endpoint {
         Endpoint::Address(address) => return vec![*address],
         Endpoint::Name(host, port) => Name::of_host(host, *port),
         Endpoint::Service(name) => Name::of_service(name),
     };
     // After an error, the other hosts of SRV records still have their addresses.
-    let _ = name.look_up(family).await;
+    let _ = name.look_up(family, &mut Subscriptions::new(lookups)).await;
     let resolved = name.addresses().into_iter().take(MAX_ADDRESSES);
     resolved.map(|resolved| resolved.address).collect()
 }
 
-async fn look_up_repeatedly(
+async fn follow_lookups(
     mut name: Name,
+    mut lookups: Subscriptions,
     family: Family,
     configured: String,
     backend: BackendId,
@@ -108,7 +113,7 @@ async fn look_up_repeatedly(
 ) {
     let mut last = None;
     loop {
-        let failure = name.look_up(family).await.err();
+        let failure = name.look_up(family, &mut lookups).await.err();
         let mut addresses = name.addresses();
         let result = Some((addresses.clone(), failure.clone()));
         let has_changed = last != result;
@@ -137,7 +142,7 @@ async fn look_up_repeatedly(
             *known = current;
             has_changed
         });
-        sleep(INTERVAL).await;
+        lookups.changed().await;
     }
 }
 
@@ -175,18 +180,39 @@ impl Name {
     }
 
     /// Keeps the last known addresses if there is no other one.
-    async fn look_up(&mut self, family: Family) -> Result<(), String> {
+    async fn look_up(&mut self, family: Family, lookups: &mut Subscriptions) -> Result<(), String> {
         let before = self.clone();
-        let outcome = self.look_up_all(family).await;
+        let outcome = self.look_up_all(family, lookups).await;
         if self.addresses().is_empty() {
             *self = before;
         }
         outcome
     }
 
-    async fn look_up_all(&mut self, family: Family) -> Result<(), String> {
+    async fn look_up_all(
+        &mut self,
+        family: Family,
+        lookups: &mut Subscriptions,
+    ) -> Result<(), String> {
         if let Some(service) = &self.service {
-            self.records = service_records::look_up(service).await?;
+            self.records = lookups
+                .result(&Query::Service(service.clone()))
+                .await?
+                .records;
+        }
+        // Each host has a task of its own.
+        self.records
+            .sort_by(|a, b| (a.priority, &a.host, a.port).cmp(&(b.priority, &b.host, b.port)));
+        self.records.truncate(MAX_RECORDS);
+        let hosts: BTreeSet<_> = self
+            .records
+            .iter()
+            .map(|record| Query::Host(record.host.clone()))
+            .collect();
+        lookups.retain(|query| matches!(query, Query::Service(_)) || hosts.contains(query));
+        // The hosts are looked up side by side.
+        for host in &hosts {
+            lookups.add(host);
         }
         let mut outcome = Ok(());
         let mut before = std::mem::take(&mut self.hosts);
@@ -194,10 +220,12 @@ impl Name {
             if self.hosts.contains_key(host) {
                 continue;
             }
-            let addresses = look_up_host(host, family).await.unwrap_or_else(|failure| {
-                outcome = Err(failure);
-                before.remove(host).unwrap_or_default()
-            });
+            let addresses = addresses_of_host(host, family, lookups)
+                .await
+                .unwrap_or_else(|failure| {
+                    outcome = Err(failure);
+                    before.remove(host).unwrap_or_default()
+                });
             self.hosts.insert(host.clone(), addresses);
         }
         outcome
@@ -230,15 +258,20 @@ impl Name {
     }
 }
 
-/// Asks the system's resolver, which also reads `/etc/hosts`.
-async fn look_up_host(host: &str, family: Family) -> Result<BTreeSet<IpAddr>, String> {
-    let query = (host.to_owned(), 0);
-    let lookup = spawn_blocking(move || query.to_socket_addrs());
-    let addresses = lookup
-        .await
-        .map_err(|error| error.to_string())?
-        .map_err(|error| error.to_string())?;
-    let selected = family.select(host, addresses.collect())?;
+async fn addresses_of_host(
+    host: &str,
+    family: Family,
+    lookups: &mut Subscriptions,
+) -> Result<BTreeSet<IpAddr>, String> {
+    let found = lookups.result(&Query::Host(host.to_owned())).await?;
+    let selected = family.select(
+        host,
+        found
+            .addresses
+            .into_iter()
+            .map(|ip| (ip, 0).into())
+            .collect(),
+    )?;
     Ok(selected.iter().map(SocketAddr::ip).collect())
 }
 
@@ -258,12 +291,13 @@ mod tests {
     #[tokio::test]
     async fn a_host_that_can_not_be_looked_up_keeps_its_last_known_addresses() {
         let lost: IpAddr = [192, 0, 2, 1].into();
+        let lookups = &mut Subscriptions::new(&Lookups::default());
         let mut name = Name::of_host(&"x".repeat(300), 80);
-        assert!(name.look_up(Family::Any).await.is_err());
+        assert!(name.look_up(Family::Any, lookups).await.is_err());
         assert_eq!(name.addresses(), []);
         name.hosts = [("x".repeat(300), BTreeSet::from([lost]))].into();
         for _ in 0..2 {
-            assert!(name.look_up(Family::Any).await.is_err());
+            assert!(name.look_up(Family::Any, lookups).await.is_err());
             assert_eq!(name.addresses()[0].address, SocketAddr::new(lost, 80));
         }
     }

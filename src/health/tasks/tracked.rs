@@ -19,8 +19,16 @@ use super::{HealthReport, Reporter};
 use crate::commands;
 use crate::probes::agent::{self, Agent};
 use crate::probes::probe::Probe;
-use chinthe_config::{Check, CheckKind, HealthCheck};
+use chinthe_config::{Check, CheckKind, HealthCheck, Text};
 use chinthe_core::{CheckFailure, CommandFailure};
+
+/// A tracked file is empty, or has other text than a number.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct NoNumber {
+    pub(crate) is_empty: bool,
+}
+
+type Outcome = Result<(), CommandFailure>;
 
 pub(crate) async fn run_repeatedly(check: Check, request: Arc<Notify>, report: Reporter) {
     let mut agent = Agent::default();
@@ -29,11 +37,16 @@ pub(crate) async fn run_repeatedly(check: Check, request: Arc<Notify>, report: R
     loop {
         let began_at = Instant::now();
         let is_extra = began_at < due_at;
-        let outcome = run_once(&check, &mut agent).await;
-        let Some(outcome) = outcome else {
-            report(HealthReport::EmptyFile { check: check.id });
-            sleep(check.interval).await;
-            continue;
+        let outcome = match run_once(&check, &mut agent).await {
+            Ok(outcome) => outcome,
+            Err(NoNumber { is_empty }) => {
+                report(HealthReport::NoNumber {
+                    check: check.id,
+                    is_empty,
+                });
+                sleep(check.interval).await;
+                continue;
+            }
         };
         if let Err(failure) = &outcome {
             tracing::debug!(check = check.name, %failure, "check failed");
@@ -62,29 +75,21 @@ pub(crate) async fn run_repeatedly(check: Check, request: Arc<Notify>, report: R
     }
 }
 
-/// `None` if the check reads a file, and that is empty.
-pub(crate) async fn run_once(
-    check: &Check,
-    agent: &mut Agent,
-) -> Option<Result<(), CommandFailure>> {
+pub(crate) async fn run_once(check: &Check, agent: &mut Agent) -> Result<Outcome, NoNumber> {
     match check.kind.clone() {
-        CheckKind::Command(command) => Some(commands::run(&command, &[], check.timeout).await),
-        CheckKind::Interface(name) => Some(check_interface(name)),
-        CheckKind::Server(server) => {
-            Some(match check_server(&server, check.timeout, agent).await {
-                Err(CheckFailure::Resources) => Err(CommandFailure::Resources),
-                outcome => outcome.map_err(|failure| CommandFailure::Server(failure.into())),
-            })
-        }
-        CheckKind::Process(name) => Some(
-            spawn_blocking(|| check_process(name))
-                .await
-                .unwrap_or(Err(CommandFailure::Resources)),
-        ),
+        CheckKind::Command(command) => Ok(commands::run(&command, &[], check.timeout).await),
+        CheckKind::Interface(name) => Ok(check_interface(name)),
+        CheckKind::Server(server) => Ok(match check_server(&server, check.timeout, agent).await {
+            Err(CheckFailure::Resources) => Err(CommandFailure::Resources),
+            outcome => outcome.map_err(|failure| CommandFailure::Server(failure.into())),
+        }),
+        CheckKind::Process(name) => Ok(spawn_blocking(|| check_process(name))
+            .await
+            .unwrap_or(Err(CommandFailure::Resources))),
         // The file system may not answer. Then the latest result stays.
         CheckKind::File(path) => spawn_blocking(move || check_file(&path))
             .await
-            .unwrap_or(Some(Err(CommandFailure::Resources))),
+            .unwrap_or(Ok(Err(CommandFailure::Resources))),
     }
 }
 
@@ -154,7 +159,20 @@ fn check_process(name: String) -> Result<(), CommandFailure> {
             Ok(_) | Err(_) => {}
         }
     }
-    Err(CommandFailure::NoProcess(name))
+    // The first process belongs to root, and always exists.
+    match std::fs::read("/proc/1/comm") {
+        Ok(_) => Err(CommandFailure::NoProcess(name)),
+        Err(_) => Err(CommandFailure::Hidden(name)),
+    }
+}
+
+/// The running programs that look at the host's addresses only when the kernel has announced no change
+/// for some seconds. A holder's renewals of its addresses never pause for that long.
+pub fn find_programs_awaiting_quiet_addresses() -> Vec<String> {
+    let names = ["ntpd", "lldpd"].map(str::to_owned).into_iter();
+    names
+        .filter(|name| check_process(name.clone()).is_ok())
+        .collect()
 }
 
 /// Whether a process whose stored name is the beginning of `name` has all of it. Its command line
@@ -197,22 +215,25 @@ fn check_interface(name: String) -> Result<(), CommandFailure> {
     }
 }
 
-/// `None` if the file is empty.
-fn check_file(path: &Path) -> Option<Result<(), CommandFailure>> {
+fn check_file(path: &Path) -> Result<Outcome, NoNumber> {
     let mut start = [0; 128];
     // Without `O_NONBLOCK`, a named pipe at this path would block the thread.
     let file = File::options()
         .read(true)
         .custom_flags(libc::O_NONBLOCK)
         .open(path);
-    Some(
+    Ok(
         match file
             .and_then(|mut file| file.read(&mut start))
-            .map(|length| start[..length].trim_ascii())
+            .map(|length| Text::decode(&start[..length]).text)
         {
-            Ok([]) => return None,
-            Ok(text) => match parse_number(text) {
-                0 => Ok(()),
+            Ok(text) => match parse_number(text.trim().as_bytes()) {
+                0 if begins_with_zero(&text) => Ok(()),
+                0 => {
+                    return Err(NoNumber {
+                        is_empty: text.trim().is_empty(),
+                    });
+                }
                 number => Err(CommandFailure::Number(number)),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -222,6 +243,12 @@ fn check_file(path: &Path) -> Option<Result<(), CommandFailure>> {
             }),
         },
     )
+}
+
+/// Whether the first word is the number 0. Words such as `down`, `08` and `0.5` only count as that.
+fn begins_with_zero(text: &str) -> bool {
+    let word = text.split_whitespace().next().unwrap_or_default();
+    word.contains('0') && word.chars().all(|c| "+-0xX.".contains(c))
 }
 
 /// The number at the start of a text, or 0. As in keepalived, it is hexadecimal after `0x` and
@@ -295,13 +322,38 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_endless_file_counts_as_0_an_empty_one_has_no_result_and_a_directory_fails() {
-        assert_eq!(check_file(Path::new("/nonexistent")), Some(Ok(())));
-        assert_eq!(check_file(Path::new("/dev/zero")), Some(Ok(())));
-        assert_eq!(check_file(Path::new("/dev/null")), None);
+    fn a_number_counts_in_a_file_from_windows() {
+        let path = std::env::temp_dir().join(format!("chinthe-tracked-{}", std::process::id()));
+        for content in [
+            &b"\xef\xbb\xbf12\r\n"[..],
+            b"\xff\xfe1\x002\0",
+            b"\xc2\xa012",
+        ] {
+            std::fs::write(&path, content).unwrap();
+            assert_eq!(check_file(&path), Ok(Err(CommandFailure::Number(12))));
+        }
+        std::fs::remove_file(path).unwrap();
+    }
+
+    #[test]
+    fn only_a_written_zero_is_one() {
+        for text in ["0", " -0\r\n", "0x00", "0.0", "0 all is well"] {
+            assert!(begins_with_zero(text), "{text}");
+        }
+        for text in ["down", "x", "08", "0.5", "\"0\"", "\u{2212}1"] {
+            assert!(!begins_with_zero(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_missing_file_counts_as_0_an_endless_or_empty_one_has_no_number_and_a_directory_fails() {
+        assert_eq!(check_file(Path::new("/nonexistent")), Ok(Ok(())));
+        for (path, is_empty) in [("/dev/zero", false), ("/dev/null", true)] {
+            assert_eq!(check_file(Path::new(path)), Err(NoNumber { is_empty }));
+        }
         assert_eq!(
             check_file(Path::new("/")),
-            Some(Err(CommandFailure::Unreadable(
+            Ok(Err(CommandFailure::Unreadable(
                 io::ErrorKind::IsADirectory.to_string()
             )))
         );

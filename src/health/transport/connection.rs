@@ -113,17 +113,8 @@ impl Session<'_> {
         &self,
         stream: Box<dyn Stream>,
     ) -> Result<Box<dyn Stream>, CheckFailure> {
-        let name = self
-            .check
-            .tls
-            .server_name
-            .as_deref()
-            .unwrap_or(http::without_port(self.host));
-        let name = name
-            .to_owned()
-            .try_into()
-            .unwrap_or_else(|_| self.address.into());
-        tls::connect(stream, &self.check.tls, name).await
+        let host = http::without_port(self.host);
+        tls::connect(stream, &self.check.tls, host, self.address).await
     }
 }
 

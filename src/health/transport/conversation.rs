@@ -2,7 +2,7 @@
 
 use std::task::Poll;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 
 use super::failure::{of_io_error, wrong_answer};
@@ -11,6 +11,9 @@ use chinthe_core::CheckFailure;
 
 /// The longest part of an answer that is compared, in bytes. The same as haproxy's buffer.
 pub(crate) const LONGEST_ANSWER: usize = 16 * 1024;
+
+/// The most bytes that are read after the verdict. A backend that sends more gets a reset.
+const LONGEST_REST: u64 = 256 * 1024;
 
 pub(crate) struct Conversation {
     stream: Box<dyn Stream>,
@@ -49,7 +52,7 @@ impl Conversation {
     where
         F: Future<Output = Result<Box<dyn Stream>, CheckFailure>>,
     {
-        let plain = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
+        let plain = std::mem::replace(&mut self.stream, Box::new(io::empty()));
         self.stream = until(self.deadline, handshake(plain)).await?;
         Ok(())
     }
@@ -128,9 +131,23 @@ impl Conversation {
         let Self { mut stream, .. } = self;
         close_later(async move {
             // Closing a socket with unread data would send a reset.
-            let mut unread = [0; 1024];
             let _ = stream.shutdown().await;
-            while matches!(stream.read(&mut unread).await, Ok(1..)) {}
+            let _ = io::copy(&mut stream.take(LONGEST_REST), &mut io::sink()).await;
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_end_of_a_check_reads_a_page_but_not_an_endless_reply() {
+        for (length, is_read) in [(100_000, true), (1_000_000, false)] {
+            let (ours, mut backend) = io::duplex(4096);
+            Conversation::new(Box::new(ours), Instant::now()).close();
+            let written = backend.write_all(&vec![0; length]).await;
+            assert_eq!(written.is_ok(), is_read, "{length}");
+        }
     }
 }

@@ -8,7 +8,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use super::failure::{of_io_error, wrong_answer};
+use super::failure::{of_io_error, without_sent_arguments, wrong_answer};
 use chinthe_config::{Expect, Expected, Step};
 use chinthe_core::CheckFailure;
 use chinthe_wire::{any_address, path_check};
@@ -50,7 +50,7 @@ pub(crate) async fn exchange(
                 if pattern.is_match(&bytes) == *is_negated
                     || min_bytes.is_some_and(|least| bytes.len() < least)
                 {
-                    return Err(wrong_answer(&bytes));
+                    return Err(without_sent_arguments(wrong_answer(&bytes), steps));
                 }
                 answer = Some(bytes);
             }

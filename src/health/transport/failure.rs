@@ -3,8 +3,13 @@
 use std::io;
 
 use rustix::io::Errno;
+use rustls::{AlertDescription, CertificateError};
 
+use chinthe_config::Step;
 use chinthe_core::CheckFailure;
+
+/// Characters of a TLS error that are shown.
+const TLS_ERROR_LENGTH: usize = 200;
 
 /// An answer that does not match. Its first line is kept if it is text, otherwise its first
 /// bytes.
@@ -28,6 +33,31 @@ pub(crate) fn wrong_answer(bytes: &[u8]) -> CheckFailure {
     })
 }
 
+/// Hides what a wrong answer repeats of the words that `steps` send after a command. Redis repeats
+/// the password of an `AUTH` that it doesn't know, and all local users can read the answer.
+pub(crate) fn without_sent_arguments(failure: CheckFailure, steps: &[Step]) -> CheckFailure {
+    /// Shorter words occur in any text.
+    const SHORTEST: usize = 4;
+    let CheckFailure::Answer(mut text) = failure else {
+        return failure;
+    };
+    for step in steps {
+        let Step::Send(bytes) = step else { continue };
+        let sent = String::from_utf8_lossy(bytes);
+        let arguments = sent.split_whitespace().skip(1);
+        for word in arguments.filter(|word| word.len() >= SHORTEST && !word.starts_with("HTTP/")) {
+            text = text.replace(word, "…");
+            // The text may be cut off inside the word.
+            let lengths = (SHORTEST..word.len().min(text.len() + 1)).rev();
+            let mut starts = lengths.filter_map(|length| word.get(..length));
+            if let Some(before) = starts.find_map(|start| text.strip_suffix(start)) {
+                text = format!("{before}…");
+            }
+        }
+    }
+    CheckFailure::Answer(text)
+}
+
 /// The failure that an error of a socket or of TLS stands for.
 #[expect(
     clippy::needless_pass_by_value,
@@ -38,7 +68,34 @@ pub(crate) fn of_io_error(error: io::Error) -> CheckFailure {
         Some(rustls::Error::InvalidMessage(_)) => {
             return CheckFailure::Tls("the answer is not TLS".into());
         }
-        Some(error) => return CheckFailure::Tls(error.to_string()),
+        Some(
+            rustls::Error::AlertReceived(
+                AlertDescription::HandshakeFailure
+                | AlertDescription::InsufficientSecurity
+                | AlertDescription::ProtocolVersion,
+            )
+            | rustls::Error::PeerIncompatible(_),
+        ) => return CheckFailure::TlsRefused,
+        // The library's texts for these errors count seconds, so each check would be a new problem.
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::Expired | CertificateError::ExpiredContext { .. },
+        )) => {
+            return CheckFailure::Tls("the server's certificate has expired".into());
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
+            ..
+        })) => {
+            return CheckFailure::Tls("the server's certificate is not valid yet".into());
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            return CheckFailure::Tls(
+                "the server's certificate is from no authority in `ca_file`".into(),
+            );
+        }
+        // The text can list all names of the server's certificate.
+        Some(error) => {
+            return CheckFailure::Tls(error.to_string().chars().take(TLS_ERROR_LENGTH).collect());
+        }
         None => {}
     }
     match Errno::from_io_error(&error) {
@@ -67,6 +124,21 @@ pub(crate) fn of_io_error(error: io::Error) -> CheckFailure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_answer_does_not_show_the_password_that_the_check_has_sent() {
+        let steps = [Step::Send(b"AUTH is wonderland\r\n"[..].into())];
+        for (answer, shown) in [
+            ("'AUTH' is unknown: 'wonderland'", "'AUTH' is unknown: '…'"),
+            ("cut off: 'wonderl", "cut off: '…"),
+            ("no wonder here", "no wonder here"),
+        ] {
+            assert_eq!(
+                without_sent_arguments(wrong_answer(answer.as_bytes()), &steps),
+                CheckFailure::Answer(shown.into())
+            );
+        }
+    }
 
     #[test]
     fn an_unexpected_answer_is_shown_as_text_if_it_is_one() {

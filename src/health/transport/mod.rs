@@ -7,3 +7,4 @@ pub(super) mod failure;
 pub(super) mod http;
 pub(super) mod stream;
 pub(super) mod tls;
+mod verification;

@@ -11,11 +11,8 @@ use crate::background::inbox::{DriverNotification, InboxSender};
 use crate::background::{ReloadRequest, ReloadRequestSender};
 use crate::cluster::roster::scrape_targets;
 use crate::observe::observer::StatusObserver;
-use crate::observe::snapshot::list_overrides;
-use crate::trial::Tolerance;
-use crate::upgrade::{NewDaemonReason, Requester, read_connection_list};
-use chinthe_config::ErrorReport;
-use chinthe_core::Core;
+use crate::upgrade::Requester;
+use chinthe_config::{Access, Config, ErrorReport};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::OpenConnection;
@@ -23,14 +20,15 @@ use chinthe_report::admin::{
     AdoptRequest, AdoptResult, Daemon, EventLog, OverrideList, OverrideRequest, OverrideResult,
     ReloadResult, ReloadScope, RequestCounts,
 };
+use chinthe_report::observe::list_overrides;
+use chinthe_report::status::Snapshot;
 use chinthe_report::status::{Connection, ProxyConnections, Service, Status, Summary};
 use chinthe_report::telemetry::{
     DaemonCounters, Event, MetricsFormat, TAKEOVER_EVENTS, Tracing, log,
 };
 use chinthe_wire::service_id;
 
-/// How long a request for the list of connections waits for a reply from a proxy worker, from the
-/// control loop, or from an old daemon that still runs after an upgrade.
+/// How long a request for the list of connections waits for a reply from a proxy worker.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A status request reuses a snapshot of the node's state that is younger than this, so that a
 /// flood of requests can't keep the control loop busy.
@@ -51,7 +49,7 @@ impl Daemon for AdminDaemon {
     fn refresh(&self) -> oneshot::Receiver<()> {
         match self.observer.latest_snapshot() {
             // The sender of this channel is dropped, so the caller doesn't wait.
-            Some(snapshot) if clock::now().since(snapshot.now) < FRESH => oneshot::channel().1,
+            Some(latest) if clock::now().since(latest.snapshot.now) < FRESH => oneshot::channel().1,
             _ => self.driver.send_request(DriverNotification::Refresh),
         }
     }
@@ -59,21 +57,29 @@ impl Daemon for AdminDaemon {
     fn status(&self) -> Status {
         self.observer
             .latest_snapshot()
-            .map(|snapshot| self.observer.build_status(&snapshot))
+            .map(|latest| self.observer.build_status(&latest))
             .unwrap_or_default()
     }
 
     fn summary(&self) -> Summary {
         self.observer
             .latest_snapshot()
-            .map(|snapshot| self.observer.build_summary(&snapshot))
+            .map(|latest| self.observer.build_summary(&latest.snapshot))
             .unwrap_or_default()
+    }
+
+    fn node_access(&self) -> Access {
+        self.observer
+            .latest_snapshot()
+            .map_or(Access::Metrics, |latest| {
+                latest.snapshot.node.config.admin.node_access
+            })
     }
 
     fn metrics(&self, format: MetricsFormat, admin_requests: RequestCounts) -> String {
         // Read the snapshot only once, so that the metrics and the status belong to the same
         // configuration even during a reload.
-        let Some(snapshot) = self.observer.latest_snapshot() else {
+        let Some(latest) = self.observer.latest_snapshot() else {
             return String::new();
         };
         let [spans_ended, spans_delivered] = self
@@ -89,14 +95,14 @@ impl Daemon for AdminDaemon {
             events_dropped: self.dropped.events(),
             events: self.events.named(&TAKEOVER_EVENTS),
         };
-        snapshot
+        latest
             .metrics
-            .render(format, &self.observer.build_status(&snapshot), &daemon)
+            .render(format, &self.observer.build_status(&latest), &daemon)
     }
 
     fn connections(&self, service: Option<String>) -> oneshot::Receiver<ProxyConnections> {
         let (answer, result) = oneshot::channel();
-        let Some((proxy, snapshot)) = self
+        let Some((proxy, latest)) = self
             .observer
             .proxy
             .upgrade()
@@ -104,23 +110,13 @@ impl Daemon for AdminDaemon {
         else {
             return result;
         };
-        let id = service.as_deref().map(service_id);
-        let own = proxy.list_connections(id);
-        let old = self
-            .driver
-            .send_request(|answer| DriverNotification::ListOldConnections(id, answer));
-        let mut services = self.observer.build_status(&snapshot).services;
+        let open = proxy.list_connections(service.as_deref().map(service_id));
+        let mut services = self.observer.build_status(&latest).services;
         services.retain(|known| service.as_ref().is_none_or(|name| known.name == *name));
-        tokio::spawn(async move {
-            // The control loop may hang. The list then lacks the connections of old daemons.
-            let old = tokio::time::timeout(WORKER_TIMEOUT, old).await;
-            let old = old.into_iter().flatten().flatten();
-            tokio::task::spawn_blocking(move || {
-                let own = std::iter::from_fn(move || own.recv_timeout(WORKER_TIMEOUT).ok());
-                let open =
-                    own.chain(old.flat_map(|socket| read_connection_list(socket, WORKER_TIMEOUT)));
-                let _ = answer.send(build_connection_list(open, &snapshot.core, &services));
-            });
+        tokio::task::spawn_blocking(move || {
+            let open = std::iter::from_fn(move || open.recv_timeout(WORKER_TIMEOUT).ok());
+            let config = &latest.snapshot.node.config;
+            let _ = answer.send(build_connection_list(open, config, &services));
         });
         result
     }
@@ -128,14 +124,26 @@ impl Daemon for AdminDaemon {
     fn scrape_targets(&self) -> BTreeMap<String, String> {
         self.observer
             .latest_snapshot()
-            .map(|latest| scrape_targets(latest.core.roster(), &latest.node))
+            .map(|latest| {
+                scrape_targets(&latest.snapshot.core.cluster.roster, &latest.snapshot.node)
+            })
             .unwrap_or_default()
     }
 
     fn overrides(&self) -> OverrideList {
         let snapshot = self.observer.latest_snapshot();
         snapshot
-            .map(|latest| list_overrides(&latest.core, &latest.node.identity, latest.now))
+            .map(|latest| {
+                let Snapshot {
+                    core, node, now, ..
+                } = &latest.snapshot;
+                list_overrides(
+                    &core.overrides.all,
+                    &core.cluster.roster,
+                    &node.identity,
+                    *now,
+                )
+            })
             .unwrap_or_default()
     }
 
@@ -161,9 +169,7 @@ impl Daemon for AdminDaemon {
             answer: Some(answer),
         };
         self.reload_requests.send(match scope {
-            ReloadScope::Node { force } => {
-                ReloadRequest::Node(requester, Tolerance::from_force_flag(force))
-            }
+            ReloadScope::Node { force } => ReloadRequest::Node { requester, force },
             ReloadScope::Cluster {
                 without,
                 force,
@@ -196,23 +202,20 @@ impl Daemon for AdminDaemon {
     fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult> {
         let (answer, result) = oneshot::channel();
         let launcher = Arc::clone(&self.launcher);
-        let driver = self.driver.clone();
         let reload_requests = self.reload_requests.clone();
         tokio::task::spawn_blocking(move || {
             let requester = Requester {
                 by: operator,
                 answer: Some(answer),
             };
-            if if_new && !launcher.has_new_binary_installed() {
-                reload_requests.send(ReloadRequest::Node(requester, Tolerance::Removals));
+            reload_requests.send(if if_new && !launcher.has_new_binary_installed() {
+                ReloadRequest::Node {
+                    requester,
+                    force: false,
+                }
             } else {
-                driver.send(DriverNotification::StartNewDaemon(
-                    NewDaemonReason::Replace {
-                        changed: None,
-                        requester,
-                    },
-                ));
-            }
+                ReloadRequest::Upgrade(requester)
+            });
         });
         result
     }
@@ -250,21 +253,27 @@ impl Daemon for AdminDaemon {
 /// their services and backends.
 fn build_connection_list(
     mut open: impl Iterator<Item = OpenConnection>,
-    core: &Core,
+    config: &Config,
     services: &[Service],
 ) -> ProxyConnections {
+    let names: BTreeMap<_, _> = config
+        .services
+        .iter()
+        .map(|service| (service.id, &service.name))
+        .collect();
+    let backends = config.services.iter().flat_map(|service| &service.backends);
+    let backends: BTreeMap<_, _> = backends
+        .map(|backend| (backend.id, &backend.name))
+        .collect();
     let connections = open
         .by_ref()
         .take(ProxyConnections::MAX)
         .map(|open| Connection {
-            service: core
-                .service(open.service)
-                .map(|service| service.name().to_owned()),
+            service: names.get(&open.service).copied().cloned(),
             client: open.client,
             backend: open
                 .backend
-                .and_then(|(id, _)| core.backend(id))
-                .map(|(_, backend)| backend.name().to_owned()),
+                .and_then(|(id, _)| backends.get(&id).copied().cloned()),
             backend_address: open.backend.map(|(_, address)| address),
             age_ms: open.age.as_millis() as u64,
             bytes_in: open.bytes.received,

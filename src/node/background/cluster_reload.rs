@@ -12,8 +12,7 @@
 //! A dead or stopped node counts as a refusal, unless the operator leaves it out or the new file
 //! removes it. Each answer has the node's forecast, and the operator's node judges them together.
 //!
-//! Requests and answers are values in gossip, so they arrive in spite of lost datagrams. This runs
-//! on the background thread.
+//! This runs on the background thread.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,14 +22,14 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
+use crate::background::exchange::{ReloadExchange, daemon_unavailable_error};
 use crate::background::inbox::DriverNotification;
-use crate::background::reload::{ConfigReloader, HealthCheckTrialMode, daemon_unavailable_error};
-use crate::cluster::gossip_keys;
+use crate::background::reload::{ConfigReloader, HealthCheckTrialMode};
 use crate::cluster::reload_messages::{
     ClusterReloadView, ReloadParticipant, ReloadRequestsByNode, ReloadStep, ReloadStepAnswer,
     ReloadStepOutcome, ReloadStepRequest,
 };
-use crate::trial::{ReloadForecast, Tolerance, judge_forecasts};
+use crate::trial::{ReloadForecast, judge_forecasts};
 use crate::upgrade::Requester;
 use chinthe_config::{Config, ErrorReport, Failure, Secret, admin_listeners_digest};
 use chinthe_privileged::launcher::files::ConfigFiles;
@@ -46,7 +45,6 @@ const CHECK_TIMEOUT: Duration =
 /// How long `reload --cluster` waits for the other nodes to report that they have applied their
 /// configuration files.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(8);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often configuration files that a reload has refused are read again, to see whether they have
 /// become valid.
 const VALIDITY_INTERVAL: Duration = Duration::from_secs(2);
@@ -97,6 +95,7 @@ impl CheckedFiles {
 /// answers them.
 pub(crate) struct ClusterReload<'a> {
     reloads: &'a ConfigReloader,
+    exchange: ReloadExchange<'a>,
     /// When the configuration files of the latest reload were read. Checked files that were read
     /// before this time are stale, and are read again before they are applied.
     latest_read: Cell<Instant>,
@@ -109,6 +108,7 @@ impl<'a> ClusterReload<'a> {
     pub(crate) fn new(reloads: &'a ConfigReloader) -> Self {
         Self {
             reloads,
+            exchange: ReloadExchange(&reloads.inbox),
             latest_read: Cell::new(Instant::now()),
             refused: Notify::new(),
         }
@@ -135,6 +135,8 @@ impl<'a> ClusterReload<'a> {
             id: u64::from_ne_bytes(random()),
             step: ReloadStep::Check,
             is_tried,
+            question: None,
+            by: Some(by.clone()),
         };
         let AcceptedClusterFiles {
             mut own,
@@ -142,16 +144,17 @@ impl<'a> ClusterReload<'a> {
             left_out,
             warnings,
         } = self
-            .check_files_on_all_nodes(check, without, force)
+            .check_files_on_all_nodes(&check, without, force)
             .await
             .inspect_err(|refused| {
-                self.withdraw_request();
+                self.exchange.withdraw_request();
                 Event::ConfigReloadFailed {
                     error: refused.first_message(),
                     by: &by,
                 }
                 .emit();
             })?;
+        let by = format!("{by} on {}", own.node);
         let other_admin_listeners = self.nodes_with_other_admin_listeners(&own.config).await?;
         self.reloads
             .inbox
@@ -159,8 +162,9 @@ impl<'a> ClusterReload<'a> {
                 &mut own.secrets,
             )));
         let mut applied = self
+            .exchange
             .request_step_from_nodes(
-                ReloadStepRequest {
+                &ReloadStepRequest {
                     step: ReloadStep::Apply,
                     ..check
                 },
@@ -170,7 +174,7 @@ impl<'a> ClusterReload<'a> {
             .await?;
         // Without all answers the request stays in gossip, for nodes that receive it late.
         if applied.values().all(Result::is_ok) {
-            self.withdraw_request();
+            self.exchange.withdraw_request();
         }
         for (name, outcome) in &mut applied {
             if outcome
@@ -202,7 +206,12 @@ impl<'a> ClusterReload<'a> {
         config: &Config,
     ) -> Result<Vec<String>, ErrorReport> {
         let own = admin_listeners_digest(config);
-        let members = self.fetch_cluster_view().await?.members.into_iter();
+        let members = self
+            .exchange
+            .fetch_cluster_view()
+            .await?
+            .members
+            .into_iter();
         Ok(members
             .filter_map(|(name, member)| (member.answer?.admin_listeners? != own).then_some(name))
             .collect())
@@ -213,7 +222,7 @@ impl<'a> ClusterReload<'a> {
     /// than this node.
     async fn check_files_on_all_nodes(
         &self,
-        request: ReloadStepRequest,
+        request: &ReloadStepRequest,
         without: &[String],
         force: bool,
     ) -> Result<AcceptedClusterFiles, ErrorReport> {
@@ -222,20 +231,27 @@ impl<'a> ClusterReload<'a> {
             names,
             cluster,
             ..
-        } = self.fetch_cluster_view().await?;
-        self.publish_gossip_value(gossip_keys::reload_excluded_nodes_gossip_value(without));
+        } = self.exchange.fetch_cluster_view().await?;
+        // A node has one request at a time, so this question can't follow the check step.
+        let of_left_out = if force || without.is_empty() {
+            Vec::new()
+        } else {
+            self.reloads.find_cutoffs_on(without).await
+        };
+        self.exchange.leave_out(without);
         // All nodes run their checks at the same time.
-        self.publish_gossip_value(gossip_keys::reload_request_gossip_value(Some(request)));
+        self.exchange.publish_request(request);
         let deadline = Instant::now() + CHECK_TIMEOUT;
         let own = self.read_and_check_files(request.is_tried).await;
         if own.is_err() {
             // The other nodes probably have a copy of the file, and have to report it, too.
-            self.request_step_from_nodes(
-                request,
-                members.keys().filter(|name| !without.contains(name)),
-                deadline,
-            )
-            .await?;
+            self.exchange
+                .request_step_from_nodes(
+                    request,
+                    members.keys().filter(|name| !without.contains(name)),
+                    deadline,
+                )
+                .await?;
         }
         let own = own?;
         let is_known = |name: &&String| {
@@ -262,10 +278,16 @@ impl<'a> ClusterReload<'a> {
             .into());
         }
         let mut checked = self
+            .exchange
             .request_step_from_nodes(request, members.keys(), deadline)
             .await?;
-        let members = self.fetch_cluster_view().await?.members;
+        let members = self.exchange.fetch_cluster_view().await?.members;
         let mut forecasts = vec![(own.node.as_str(), &own.forecast)];
+        forecasts.extend(
+            of_left_out
+                .iter()
+                .map(|(name, forecast)| (name.as_str(), forecast)),
+        );
         let mut hints = vec!["no node has reloaded".to_owned()];
         let mut absent = Vec::new();
         let mut differing = None;
@@ -308,53 +330,17 @@ impl<'a> ClusterReload<'a> {
             hints.push("every node needs the same valid file".into());
         }
         let expected = collect_digests_or_errors(checked, &hints.join("; "))?;
-        let warnings =
-            judge_forecasts(&forecasts, Tolerance::from_force_flag(force)).map_err(|refused| {
-                self.reloads.store_refusal(&own.digest, &refused);
-                self.refused.notify_one();
-                refused.with_hint("no node has reloaded")
-            })?;
+        let warnings = judge_forecasts(&forecasts, force).map_err(|refused| {
+            self.reloads.store_refusal(&own.digest, &refused);
+            self.refused.notify_one();
+            refused.with_hint("no node has reloaded")
+        })?;
         Ok(AcceptedClusterFiles {
             own,
             expected,
             left_out: left_out.into_iter().collect(),
             warnings,
         })
-    }
-
-    /// Publishes the request for a step of a cluster reload by gossip, and waits for the answer of
-    /// each of the `nodes`. A node that is stopped, dead, or silent until `deadline` gets an error
-    /// as its outcome.
-    async fn request_step_from_nodes(
-        &self,
-        request: ReloadStepRequest,
-        nodes: impl Iterator<Item = &String>,
-        deadline: Instant,
-    ) -> Result<BTreeMap<String, ReloadStepOutcome>, ErrorReport> {
-        self.publish_gossip_value(gossip_keys::reload_request_gossip_value(Some(request)));
-        let mut outcomes = BTreeMap::new();
-        for name in nodes {
-            let outcome = loop {
-                match self.fetch_cluster_view().await?.members.remove(name) {
-                    Some(ReloadParticipant {
-                        answer: Some(answer),
-                        ..
-                    }) if answer.request == request => {
-                        break answer.outcome;
-                    }
-                    Some(member) if member.node.has_stopped => break Err("it is stopped".into()),
-                    Some(member) if member.node.is_absent => {
-                        break Err("it is dead or can't be reached".into());
-                    }
-                    _ if Instant::now() > deadline => {
-                        break Err("no answer in time".into());
-                    }
-                    _ => sleep(POLL_INTERVAL).await,
-                }
-            };
-            outcomes.insert(name.clone(), outcome);
-        }
-        Ok(outcomes)
     }
 
     /// Answers the `reload --cluster` requests of other nodes until the control loop ends.
@@ -394,13 +380,18 @@ impl<'a> ClusterReload<'a> {
             stored.retain(|id, _| current.values().any(|request| request.id == *id));
             if answers.keys().any(|name| !current.contains_key(name)) {
                 answers.retain(|name, _| current.contains_key(name));
-                self.publish_answers_by_gossip(&answers);
+                self.exchange.publish_answers_by_gossip(&answers);
             }
             for (name, request) in current {
                 if answers
                     .get(&name)
-                    .is_some_and(|answer| answer.request == request)
+                    .is_some_and(|answer| answer.is_answer_to(&request))
                 {
+                    continue;
+                }
+                if request.question.is_some() {
+                    answers.insert(name, self.reloads.give_advice(request).await);
+                    self.exchange.publish_answers_by_gossip(&answers);
                     continue;
                 }
                 let outcome = match (request.step, stored.remove(&request.id)) {
@@ -409,22 +400,27 @@ impl<'a> ClusterReload<'a> {
                         .await
                         .map(|checked| stored.entry(request.id).or_insert(checked).digest.clone()),
                     (ReloadStep::Apply, Some(checked)) => self
-                        .apply_checked_files(checked, format!("operator on {name}"))
+                        .apply_checked_files(
+                            checked,
+                            format!("{} on {name}", request.by.as_deref().unwrap_or("operator")),
+                        )
                         .await
                         .map(|reloaded| reloaded.config),
                     // No checked files are stored, so this daemon has started after the check step.
                     // It has read its files at that start.
-                    (ReloadStep::Apply, None) => {
-                        self.fetch_cluster_view().await.map(|view| view.digest)
-                    }
+                    (ReloadStep::Apply, None) => self
+                        .exchange
+                        .fetch_cluster_view()
+                        .await
+                        .map(|view| view.digest),
                 };
                 let outcome = outcome.map_err(|refused| refused.first_message().to_owned());
                 let admin_listeners = stored
                     .get(&request.id)
                     .map(|checked| admin_listeners_digest(&checked.config));
                 let answer = ReloadStepAnswer {
-                    request,
                     outcome,
+                    clients: None,
                     admin_listeners,
                     forecast: stored
                         .get(&request.id)
@@ -434,9 +430,10 @@ impl<'a> ClusterReload<'a> {
                         .get(&request.id)
                         .map(CheckedFiles::secret_ids)
                         .unwrap_or_default(),
+                    request,
                 };
                 answers.insert(name, answer);
-                self.publish_answers_by_gossip(&answers);
+                self.exchange.publish_answers_by_gossip(&answers);
             }
         }
     }
@@ -445,7 +442,7 @@ impl<'a> ClusterReload<'a> {
         let read_at = Instant::now();
         let watch = |_: &ErrorReport| self.refused.notify_one();
         let files = self.reloads.read_files().await.inspect_err(watch)?;
-        let (valid, forecast) = self
+        let (_, valid, forecast) = self
             .reloads
             .dry_run_reload(files.clone(), is_tried)
             .await
@@ -466,7 +463,7 @@ impl<'a> ClusterReload<'a> {
             let accepted = checked.digest;
             checked = self.read_and_check_files(false).await?;
             if checked.digest != accepted {
-                judge_forecasts(&[(&checked.node, &checked.forecast)], Tolerance::Usual)?;
+                judge_forecasts(&[(&checked.node, &checked.forecast)], false)?;
             }
         }
         self.latest_read.set(checked.read_at);
@@ -482,33 +479,6 @@ impl<'a> ClusterReload<'a> {
             )
             .await;
         result.await.map_err(|_| daemon_unavailable_error())?
-    }
-
-    fn withdraw_request(&self) {
-        let values = vec![
-            gossip_keys::reload_request_gossip_value(None),
-            gossip_keys::reload_excluded_nodes_gossip_value(&[]),
-        ];
-        self.reloads.inbox.send(DriverNotification::Publish(values));
-    }
-
-    fn publish_answers_by_gossip(&self, answers: &BTreeMap<String, ReloadStepAnswer>) {
-        let values = gossip_keys::reload_answer_gossip_values(answers.clone());
-        self.reloads.inbox.send(DriverNotification::Publish(values));
-    }
-
-    fn publish_gossip_value(&self, value: (String, String)) {
-        self.reloads
-            .inbox
-            .send(DriverNotification::Publish(vec![value]));
-    }
-
-    async fn fetch_cluster_view(&self) -> Result<ClusterReloadView, ErrorReport> {
-        self.reloads
-            .inbox
-            .send_request(DriverNotification::ViewCluster)
-            .await
-            .map_err(|_| daemon_unavailable_error())
     }
 }
 

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,7 +17,7 @@ use crate::cluster::reload_messages::ClusterReloadView;
 use crate::trial::Baseline;
 use crate::upgrade::{NewDaemonReason, Requester};
 use chinthe_config::ErrorReport;
-use chinthe_core::{BackendId, ServiceId, VipId};
+use chinthe_core::{BackendId, VipId};
 use chinthe_health::HealthReport;
 use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
@@ -95,12 +94,11 @@ pub(crate) enum DriverNotification {
     },
     /// An operator makes this cluster take over a VIP from a running keepalived, or give it back.
     Adopt(AdoptRequest, oneshot::Sender<AdoptResult>),
-    /// `chinthe connections` asks for the connections that old daemons still relay after an
-    /// upgrade, for one service or for all.
-    ListOldConnections(Option<ServiceId>, oneshot::Sender<Vec<UnixStream>>),
     /// An admin request needs an up-to-date snapshot of the node's state. The control loop replies
     /// when it has published one.
     Refresh(oneshot::Sender<()>),
+    /// A write of the overrides to the disk has ended.
+    Stored,
     /// The daemon has received SIGTERM or SIGINT, and has to stop.
     Terminate,
 }
@@ -338,6 +336,7 @@ mod tests {
         let send_request = || {
             let target = chinthe_core::OverrideTarget::Node { node: "ha1".into() };
             let request = OverrideRequest {
+                reason: None,
                 force: false,
                 target,
                 settings: Vec::new(),

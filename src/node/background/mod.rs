@@ -5,7 +5,9 @@
 //! The driver never waits for this thread.
 
 pub(super) mod admin_daemon;
+mod advice;
 pub(super) mod cluster_reload;
+mod exchange;
 pub(super) mod inbox;
 pub(super) mod preparation;
 pub(super) mod reload;
@@ -28,8 +30,7 @@ use crate::background::inbox::{DriverNotification, InboxSender};
 use crate::background::reload::{ConfigReloader, HealthCheckTrialMode};
 use crate::cluster::reload_messages::ReloadRequestsByNode;
 use crate::observe::observer::StatusObserver;
-use crate::trial::Tolerance;
-use crate::upgrade::{NewDaemonReason, Requester};
+use crate::upgrade::Requester;
 use chinthe_config::{Config, Endpoint};
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{Launcher, Signals};
@@ -59,7 +60,12 @@ pub(super) struct BackgroundThread {
 pub(super) struct ReloadRequestSender(Sender<ReloadRequest>);
 
 pub(super) enum ReloadRequest {
-    Node(Requester, Tolerance),
+    Node {
+        requester: Requester,
+        force: bool,
+    },
+    /// A new daemon is to read the configuration, so the file needs the same trial as for a reload.
+    Upgrade(Requester),
     Cluster {
         requester: Requester,
         without: Vec<String>,
@@ -202,12 +208,16 @@ async fn handle_reload_requests(
                     );
                 }
             }
-            ReloadRequest::Node(requester, tolerance) => {
+            ReloadRequest::Upgrade(requester) => {
+                cluster_reload.discard_checked_files();
+                reloads.check_files_and_upgrade(requester).await;
+            }
+            ReloadRequest::Node { requester, force } => {
                 cluster_reload.discard_checked_files();
                 reloads
                     .check_and_submit_files(
                         reloads.read_files().await,
-                        HealthCheckTrialMode::Run(tolerance),
+                        HealthCheckTrialMode::Run { force },
                         requester,
                     )
                     .await;
@@ -268,27 +278,17 @@ async fn handle_signals(
     reload_requests: &ReloadRequestSender,
     inbox: &InboxSender,
 ) {
+    let by = |signal: &str| Requester {
+        by: signal.into(),
+        answer: None,
+    };
     loop {
         match signals.next().await {
-            Signal::HUP => reload_requests.send(ReloadRequest::Node(
-                Requester {
-                    by: "SIGHUP".into(),
-                    answer: None,
-                },
-                Tolerance::Removals,
-            )),
-            Signal::USR2 => {
-                let requester = Requester {
-                    by: "SIGUSR2".into(),
-                    answer: None,
-                };
-                inbox.send(DriverNotification::StartNewDaemon(
-                    NewDaemonReason::Replace {
-                        changed: None,
-                        requester,
-                    },
-                ));
-            }
+            Signal::HUP => reload_requests.send(ReloadRequest::Node {
+                requester: by("SIGHUP"),
+                force: false,
+            }),
+            Signal::USR2 => reload_requests.send(ReloadRequest::Upgrade(by("SIGUSR2"))),
             _ => inbox.send(DriverNotification::Terminate),
         }
     }

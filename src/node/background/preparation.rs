@@ -8,7 +8,7 @@ use crate::setup::listeners::{self, Listener, OpenedListeners};
 use crate::setup::validation::{
     NodeStateAtValidation, RunningNodeFacts, ValidatedConfig, validate_config_files,
 };
-use crate::trial::{Baseline, ConfigTrial, ReloadForecast};
+use crate::trial::{Baseline, ConfigTrial, FirewallTrial, ReloadForecast};
 use crate::upgrade::check_admin_node_port_is_free;
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
@@ -67,12 +67,27 @@ impl RunningNode {
     pub(super) fn forecast_reload(
         &self,
         valid: &ValidatedConfig,
+        launcher: &Launcher,
     ) -> Result<ReloadForecast, Failure> {
+        let (config, running) = (&valid.node.config, &self.node.config);
+        let firewall = FirewallTrial::is_needed(running, config)
+            .then(|| FirewallTrial::start(launcher, valid.files));
         let trial = ConfigTrial {
-            config: &valid.node.config,
-            running: Some(&self.node.config),
+            config,
+            running: Some(running),
         };
-        trial.run_and_forecast(&self.baseline)
+        let mut forecast = trial.run_and_forecast(&self.baseline)?;
+        match firewall.map(|started| started?.finish()) {
+            Some(Ok(effects)) => forecast.add_firewall_effects(config, &self.baseline, &effects),
+            Some(Err(error)) => forecast.add_cutoff(Failure::new(
+                format!(
+                    "the firewall's rules for `forward = \"kernel\"` could not be examined: {error}"
+                ),
+                "try again; `sudo chinthe doctor` examines them, too",
+            )),
+            None => {}
+        }
+        Ok(forecast)
     }
 
     pub(super) fn prepare_reload(

@@ -10,12 +10,15 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::spawn_blocking;
 
+use crate::background::advice::{Advisers, ask_for_advice};
+use crate::background::exchange::{ReloadExchange, daemon_unavailable_error};
 use crate::background::inbox::{DriverNotification, InboxSender};
 use crate::background::preparation::{ReloadMethod, RunningNode, RunningNodeReply};
+use crate::cluster::reload_messages::{ReloadStepAnswer, ReloadStepRequest};
 use crate::setup::errors::launcher_config_read_error;
 use crate::setup::validation::ValidatedConfig;
-use crate::trial::{ReloadForecast, Tolerance, judge_forecasts};
-use crate::upgrade::{NewDaemonReason, Requester};
+use crate::trial::{ReloadForecast, find_clients, judge_forecasts};
+use crate::upgrade::{FileVerdict, NewDaemonReason, Requester};
 use chinthe_config::{self as config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::{ConfigFiles, FilesDigest};
@@ -25,7 +28,8 @@ use chinthe_report::admin::{ReloadResult, Reloaded};
 /// configuration.
 #[derive(Clone, Copy)]
 pub(crate) enum HealthCheckTrialMode {
-    Run(Tolerance),
+    /// With `force`, each finding is only a warning.
+    Run { force: bool },
     /// Don't run the health checks, because the first step of `reload --cluster` has already run
     /// them.
     Skip,
@@ -90,7 +94,20 @@ impl ConfigReloader {
         let Some(current) = self.fetch_running_node(is_signal).await else {
             return;
         };
-        let tried = run_blocking(move || validate_and_try_files(&files?, &current?, checks)).await;
+        let tried = async {
+            let (valid, running) = validate(files?, current?).await?;
+            valid.log_warnings();
+            let mut warnings: Vec<_> = valid.lints.iter().map(config::Lint::with_line).collect();
+            match checks {
+                HealthCheckTrialMode::Run { force } if valid.node.config != running.node.config => {
+                    let (running, valid, own) = self.forecast(running, valid).await?;
+                    warnings.extend(self.judge(&running, &valid, &own, force).await?);
+                    Ok((valid, warnings))
+                }
+                _ => Ok((valid, warnings)),
+            }
+        };
+        let tried = tried.await;
         // The checks can take seconds, in which listeners and voters can change.
         let Some(current) = self.fetch_running_node(is_signal).await else {
             return;
@@ -109,14 +126,136 @@ impl ConfigReloader {
             .send(DriverNotification::Reload(checked.map(Box::new), requester));
     }
 
-    /// Tries a reload with `files` without applying it. Returns the validated configuration, and
-    /// the forecast of what this node would serve with it. With `is_tried`, `chinthe apply` has
+    /// Starts a new daemon with the installed binary. If a reload would refuse the files, that
+    /// daemon gets the running configuration; with the same binary, none starts.
+    pub(crate) async fn check_files_and_upgrade(&self, mut requester: Requester) {
+        let (file, tried) = self.judge_files_for_upgrade().await;
+        let launcher = Arc::clone(&self.launcher);
+        let is_new = run_blocking(move || Ok(launcher.has_new_binary_installed())).await;
+        let warnings = match tried {
+            Ok(warnings) => warnings,
+            Err(refused) if is_new == Ok(true) => vec![Failure::new(
+                format!(
+                    "the new binary has started with the running configuration, because the file is refused: {}",
+                    refused.first_message()
+                ),
+                "`chinthe reload` shows all reasons, and applies the file once it is corrected",
+            )],
+            Err(refused) => {
+                let refusal = DriverNotification::Reload(Err(refused), requester);
+                return self.inbox.send(refusal);
+            }
+        };
+        requester.answer = requester
+            .answer
+            .map(|answer| wrap_sender_to_add_warnings(answer, warnings));
+        let reason = NewDaemonReason::Replace {
+            changed: None,
+            file,
+            requester,
+        };
+        self.inbox.send(DriverNotification::StartNewDaemon(reason));
+    }
+
+    /// The verdict on the files on disk, with their warnings or errors.
+    async fn judge_files_for_upgrade(&self) -> (FileVerdict, Result<Vec<Failure>, ErrorReport>) {
+        let (Some(Ok(_)), Ok(files)) = (
+            self.fetch_running_node(false).await,
+            self.read_files().await,
+        ) else {
+            // The control loop reports why no new daemon can start.
+            return (FileVerdict::Untried, Ok(Vec::new()));
+        };
+        let launcher = Arc::clone(&self.launcher);
+        let applied = run_blocking(move || Ok(launcher.last_applied_config_files())).await;
+        if matches!(applied, Ok(Ok(Some(applied))) if applied == files) {
+            return (FileVerdict::Accepted, Ok(Vec::new()));
+        }
+        match self.dry_run_reload(files, false).await {
+            Err(error) => (FileVerdict::Invalid(excerpt(&error)), Err(error)),
+            Ok((running, valid, _)) if valid.node.config == running.node.config => {
+                (FileVerdict::Accepted, Ok(Vec::new()))
+            }
+            Ok((running, valid, own)) => match self.judge(&running, &valid, &own, false).await {
+                Err(error) => (FileVerdict::Refused(excerpt(&error)), Err(error)),
+                warnings => (FileVerdict::Accepted, warnings),
+            },
+        }
+    }
+
+    /// Gives the verdict on a file that only this node is to apply, by its `own` forecast and the
+    /// advice of the other nodes. Returns the warnings, which it also logs.
+    async fn judge(
+        &self,
+        running: &RunningNode,
+        valid: &ValidatedConfig,
+        own: &ReloadForecast,
+        force: bool,
+    ) -> Result<Vec<Failure>, ErrorReport> {
+        let mut forecasts = vec![(running.baseline.node.as_str(), own)];
+        // The other nodes are no replacement for this one, so they can only add reasons to refuse.
+        let warnings = judge_forecasts(&forecasts, force)?;
+        if !force {
+            let exchange = ReloadExchange(&self.inbox);
+            let advice =
+                ask_for_advice(exchange, Advisers::AllOthers(own), &valid.node, running).await?;
+            forecasts.extend(advice.iter().map(|(name, theirs)| (name.as_str(), theirs)));
+            judge_forecasts(&forecasts, force)?;
+        }
+        for warning in &warnings {
+            tracing::warn!("{warning}");
+        }
+        Ok(warnings)
+    }
+
+    /// What the files on disk would do to the clients of the nodes that a reload of the cluster
+    /// leaves out. Empty if the files are invalid.
+    pub(crate) async fn find_cutoffs_on(&self, nodes: &[String]) -> Vec<(String, ReloadForecast)> {
+        let ask = async {
+            let (valid, running) = self.validate_files_on_disk().await?;
+            let exchange = ReloadExchange(&self.inbox);
+            ask_for_advice(exchange, Advisers::LeftOut(nodes), &valid.node, &running).await
+        };
+        ask.await.unwrap_or_default()
+    }
+
+    /// Answers the question of a node that is about to reload. This doesn't wait for its turn,
+    /// because a reload of this node may be waiting for the answer of that one.
+    pub(crate) async fn give_advice(&self, request: ReloadStepRequest) -> ReloadStepAnswer {
+        let mut answer = ReloadStepAnswer {
+            outcome: Err("it has not tried its file".into()),
+            admin_listeners: None,
+            secret_ids: Vec::new(),
+            forecast: ReloadForecast::default(),
+            clients: None,
+            request,
+        };
+        let Some(question) = answer.request.question.take() else {
+            return answer;
+        };
+        if let Ok(baseline) = self.inbox.send_request(DriverNotification::Baseline).await {
+            let find = move || Ok(find_clients(&question.removals, &baseline));
+            answer.clients = run_blocking(find).await.ok();
+        }
+        if question.wants_forecast
+            && let Ok((valid, running)) = self.validate_files_on_disk().await
+            && valid.node.config != running.node.config
+            && let Ok((_, valid, forecast)) = self.forecast(running, valid).await
+        {
+            answer.outcome = Ok(valid.node.digest);
+            answer.forecast = forecast;
+        }
+        answer
+    }
+
+    /// Tries a reload with `files` without applying it. Returns the running node, the validated
+    /// configuration, and the forecast for it. With `is_tried`, `chinthe apply` has
     /// already run the health checks, so they are skipped and the forecast is empty.
     pub(crate) async fn dry_run_reload(
         &self,
         files: ConfigFiles,
         is_tried: bool,
-    ) -> Result<(ValidatedConfig, ReloadForecast), ErrorReport> {
+    ) -> Result<(RunningNode, ValidatedConfig, ReloadForecast), ErrorReport> {
         let _turn = self.turn.lock().await;
         self.refusal.take();
         let running = self
@@ -137,21 +276,35 @@ impl ConfigReloader {
                 result.inspect_err(|error| self.store_refusal(&valid.node.digest, error))?;
         }
         if is_tried {
-            return Ok((valid, ReloadForecast::default()));
+            return Ok((running, valid, ReloadForecast::default()));
         }
+        self.forecast(running, valid).await
+    }
+
+    /// Runs the trial of `valid`, and returns both arguments with its forecast.
+    async fn forecast(
+        &self,
+        running: RunningNode,
+        valid: ValidatedConfig,
+    ) -> Result<(RunningNode, ValidatedConfig, ReloadForecast), ErrorReport> {
+        let launcher = Arc::clone(&self.launcher);
         run_blocking(move || {
-            let forecast = running.forecast_reload(&valid)?;
-            Ok((valid, forecast))
+            let forecast = running.forecast_reload(&valid, &launcher)?;
+            Ok((running, valid, forecast))
         })
         .await
     }
 
+    async fn validate_files_on_disk(&self) -> Result<(ValidatedConfig, RunningNode), ErrorReport> {
+        let files = self.read_files().await?;
+        let running = self.fetch_running_node(false).await;
+        validate(files, running.ok_or_else(daemon_unavailable_error)??).await
+    }
+
     /// The digest of the configuration on disk; `None` if it is invalid.
     pub(crate) async fn digest_of_config_on_disk(&self) -> Option<String> {
-        let files = self.read_files().await.ok()?;
-        let running = self.fetch_running_node(false).await?.ok()?;
-        let digest = run_blocking(move || Ok(running.validate_files(&files)?.node.digest));
-        digest.await.ok()
+        let (valid, _) = self.validate_files_on_disk().await.ok()?;
+        Some(valid.node.digest)
     }
 
     /// Stores that the configuration with this `digest` was refused with `error`. Files with this
@@ -251,27 +404,16 @@ impl ConfigReloader {
     }
 }
 
-/// Validates the configuration files of a reload and, if `checks` asks for it and they differ from
-/// the running ones, tries out their health checks. Returns the configuration and the warnings
-/// about it, which it also logs.
-fn validate_and_try_files(
-    files: &ConfigFiles,
-    running: &RunningNode,
-    checks: HealthCheckTrialMode,
-) -> Result<(ValidatedConfig, Vec<Failure>), ErrorReport> {
-    let valid = running.validate_files(files)?;
-    valid.log_warnings();
-    let mut warnings: Vec<_> = valid.lints.iter().map(config::Lint::with_line).collect();
-    if let HealthCheckTrialMode::Run(tolerance) = checks
-        && valid.node.config != running.node.config
-    {
-        let forecast = running.forecast_reload(&valid)?;
-        for warning in judge_forecasts(&[(&running.baseline.node, &forecast)], tolerance)? {
-            tracing::warn!("{warning}");
-            warnings.push(warning);
-        }
-    }
-    Ok((valid, warnings))
+/// The start of the first error, which fits into a message to a new daemon.
+fn excerpt(error: &ErrorReport) -> String {
+    error.first_message().chars().take(1000).collect()
+}
+
+async fn validate(
+    files: ConfigFiles,
+    running: RunningNode,
+) -> Result<(ValidatedConfig, RunningNode), ErrorReport> {
+    run_blocking(move || Ok((running.validate_files(&files)?, running))).await
 }
 
 async fn run_blocking<T: Send + 'static>(
@@ -298,9 +440,4 @@ fn wrap_sender_to_add_warnings(
         }
     });
     sender
-}
-
-pub(crate) fn daemon_unavailable_error() -> ErrorReport {
-    let hint = "`chinthe status` shows the configuration of each node";
-    Failure::new("the daemon is stopping or overloaded", hint).into()
 }

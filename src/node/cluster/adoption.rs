@@ -19,9 +19,10 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::setup::{Node, is_held_here};
+use crate::setup::Node;
 use chinthe_config::{Config, ErrorReport, Failure};
-use chinthe_core::{Core, Input, MemberWithVipEntry, ProbeMethod, Time, VipId};
+use chinthe_core::VipInput;
+use chinthe_core::{Holders, Input, MemberWithVipEntry, ProbeMethod, Time, VipId, VipInstance};
 use chinthe_peers::vrrp::{HIGHEST, RESIGNED, VrrpSocket};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_report::admin::{AdoptRequest, AdoptResult};
@@ -48,8 +49,7 @@ pub(crate) struct KeepalivedAdoption {
 #[derive(Default)]
 struct VrrpRouter {
     socket: Option<VrrpSocket>,
-    /// The thread that waits until the launcher, the privileged main process, has opened a new VRRP
-    /// socket.
+    /// The thread that waits until the [`Launcher`] has opened a new VRRP socket.
     opening: Option<JoinHandle<io::Result<OwnedFd>>>,
     /// When the VRRP socket last failed to open or to send, and the error.
     failure: Option<(Time, String)>,
@@ -78,8 +78,8 @@ enum MigrationStep {
 }
 
 impl VrrpRouter {
-    /// Requests a raw VRRP socket from the launcher, the privileged main process, without blocking.
-    /// Call it repeatedly: it returns `None` until the launcher's reply has arrived.
+    /// Requests a raw VRRP socket from the [`Launcher`], without blocking. Call it repeatedly: it
+    /// returns `None` until the launcher's reply has arrived.
     fn poll_open_socket(
         &mut self,
         vip: &str,
@@ -147,12 +147,12 @@ impl KeepalivedAdoption {
         &mut self,
         request: AdoptRequest,
         answer: oneshot::Sender<AdoptResult>,
-        core: &Core,
+        election: Holders<'_>,
         config: &Config,
         now: Time,
     ) -> Vec<Input> {
-        let vips = match self.validate_request(&request, core, config, now) {
-            Ok(vips) if request.undo || vips.iter().any(|vip| core.holder(*vip, now).is_none()) => {
+        let vips = match self.validate_request(&request, election, config, now) {
+            Ok(vips) if request.undo || vips.iter().any(|vip| election.of(*vip, now).is_none()) => {
                 vips
             }
             outcome => {
@@ -169,9 +169,13 @@ impl KeepalivedAdoption {
         };
         let inputs = vips
             .iter()
-            .map(|&vip| Input::Offer {
-                vip,
-                is_offered: request.undo,
+            .map(|&vip| {
+                Input::Vip(
+                    vip,
+                    VipInput::Offered {
+                        is_offered: request.undo,
+                    },
+                )
             })
             .collect();
         self.vrrp_routers_of(&vips)
@@ -190,7 +194,7 @@ impl KeepalivedAdoption {
     fn validate_request(
         &self,
         request: &AdoptRequest,
-        core: &Core,
+        election: Holders<'_>,
         config: &Config,
         now: Time,
     ) -> Result<Vec<VipId>, ErrorReport> {
@@ -237,13 +241,17 @@ impl KeepalivedAdoption {
                 "try again in a few seconds",
             );
         }
-        if core.ineligibility(id).is_some() {
+        if election
+            .vips
+            .get(id)
+            .is_some_and(|vip| vip.ineligibility().is_some())
+        {
             return refuse_adopt_request(
                 &format!("this node can't hold `{name}`"),
                 &format!("`chinthe explain {name}` shows why"),
             );
         }
-        if request.undo && !is_held_here(core, id) {
+        if request.undo && !election.vips.is_held_here(id) {
             return refuse_adopt_request(
                 &format!("this node does not hold `{name}`"),
                 "run the command on the holder",
@@ -251,7 +259,7 @@ impl KeepalivedAdoption {
         }
         if request.undo
             && let Some(MemberWithVipEntry { member: other, .. }) =
-                core.members().candidates(id, now).next()
+                election.members.responsive_backups(id, now).next()
         {
             return refuse_adopt_request(
                 &format!("`{}` would take `{name}` again", other.name()),
@@ -266,12 +274,7 @@ impl KeepalivedAdoption {
     }
 
     /// Opens and closes VRRP sockets as the configuration requires.
-    pub(crate) fn open_and_close_vrrp_sockets(
-        &mut self,
-        node: &Node,
-        launcher: &Arc<Launcher>,
-        now: Time,
-    ) {
+    pub(crate) fn reconcile_sockets(&mut self, node: &Node, launcher: &Arc<Launcher>, now: Time) {
         let mut before = std::mem::take(&mut self.routers);
         for vip in &node.config.vips {
             let Some(vrrp) = &vip.vrrp else { continue };
@@ -307,11 +310,7 @@ impl KeepalivedAdoption {
 
     /// Sends the VRRP advertisements that are due, and continues a running `chinthe adopt`. No
     /// timer is needed, because the control loop calls this often enough.
-    pub(crate) fn advertise_and_continue_migration(
-        &mut self,
-        core: &Core,
-        now: Time,
-    ) -> Vec<Input> {
+    pub(crate) fn poll(&mut self, election: Holders<'_>, now: Time) -> Vec<Input> {
         for (vip, router) in &mut self.routers {
             let request = self
                 .request
@@ -321,16 +320,16 @@ impl KeepalivedAdoption {
                 Some(MigrationStep::Displacing) => true,
                 Some(MigrationStep::Offering) => false,
                 Some(MigrationStep::Testing { .. } | MigrationStep::Acquiring) | None => {
-                    is_held_here(core, *vip)
+                    election.vips.is_held_here(*vip)
                 }
             };
             if !is_master {
                 // If no other chinthe node can take the VIP, send a VRRP resignation, so that
                 // keepalived takes over without waiting for three intervals.
                 if router.advertise_at.take().is_some()
-                    && core
-                        .members()
-                        .holders_and_candidates(*vip, now)
+                    && election
+                        .members
+                        .alive_and_eligible(*vip, now)
                         .next()
                         .is_none()
                 {
@@ -345,16 +344,13 @@ impl KeepalivedAdoption {
             return Vec::new();
         };
         let step = request.step;
-        if let Some(result) = self.advance_migration(&mut request, core, now) {
+        if let Some(result) = self.advance_migration(&mut request, election, now) {
             // The send fails only if the admin client has disconnected.
             let _ = request.answer.send(result);
             return request
                 .vips
                 .into_iter()
-                .map(|vip| Input::Offer {
-                    vip,
-                    is_offered: false,
-                })
+                .map(|vip| Input::Vip(vip, VipInput::Offered { is_offered: false }))
                 .collect();
         }
         let request = self.request.insert(request);
@@ -363,14 +359,18 @@ impl KeepalivedAdoption {
         if !has_passed_tests {
             return Vec::new();
         }
-        request.vips.iter().map(|vip| Input::Adopt(*vip)).collect()
+        request
+            .vips
+            .iter()
+            .map(|vip| Input::Vip(*vip, VipInput::Adopt))
+            .collect()
     }
 
     /// Moves a running `chinthe adopt` to its next step. Returns the result when it has ended.
     fn advance_migration(
         &mut self,
         request: &mut Migration,
-        core: &Core,
+        election: Holders<'_>,
         now: Time,
     ) -> Option<AdoptResult> {
         let Migration {
@@ -387,7 +387,7 @@ impl KeepalivedAdoption {
             .all(|router| router.received == Some(Ok(())));
         let held = vips
             .iter()
-            .filter(|vip| core.holder(**vip, now).is_some())
+            .filter(|vip| election.of(**vip, now).is_some())
             .count();
         let next = "stop keepalived on all nodes before you remove `vrrp`";
         match *step {
@@ -411,9 +411,12 @@ impl KeepalivedAdoption {
             }
             MigrationStep::Offering
                 if held == 0
-                    && vips
-                        .iter()
-                        .all(|vip| core.is_address_answered_by_other_host(*vip)) =>
+                    && vips.iter().all(|vip| {
+                        election
+                            .vips
+                            .get(*vip)
+                            .is_some_and(VipInstance::is_address_answered_by_other_host)
+                    }) =>
             {
                 return Some(Ok(format!(
                     "keepalived holds `{name}`; you can stop chinthe now"

@@ -11,7 +11,7 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 
 use chinthe_config::MAX_NODES;
-use chinthe_core::{Advertisement, MemberId};
+use chinthe_core::{Advertisement, MemberId, Time};
 
 /// How many measurements of the clock offset are kept for each member. Each advertisement gives
 /// one.
@@ -24,6 +24,41 @@ pub(crate) const STEP: SignedDuration = SignedDuration::from_millis(100);
 /// first.
 #[derive(Debug, Default)]
 pub(crate) struct ClockOffsets(BTreeMap<MemberId, VecDeque<SignedDuration>>);
+
+/// The current time on this node's clocks, and the offsets of the other members' wall clocks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClusterClocks<'a> {
+    /// This node's wall clock, in milliseconds since the epoch.
+    pub(crate) wall: u64,
+    /// This node's monotonic clock.
+    pub(crate) now: Time,
+    /// How many milliseconds the wall clocks of other members are ahead of this node's.
+    pub(crate) ahead: &'a BTreeMap<MemberId, i64>,
+}
+
+/// The current time of this node's wall clock, in milliseconds since the epoch.
+pub(crate) fn wall_clock_unix_ms() -> u64 {
+    u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default()
+}
+
+/// Notices when this node's wall clock is set.
+#[derive(Debug, Default)]
+pub(crate) struct ClockStepWatch {
+    /// The wall clock minus the monotonic clock at the last step, in milliseconds.
+    offset: Option<i128>,
+}
+
+impl ClockStepWatch {
+    /// Whether the wall clock has been set by more than a second since this last returned true.
+    pub(crate) fn has_stepped(&mut self, wall: u64, now: Time) -> bool {
+        let offset = i128::from(wall) - i128::from(now.as_nanos() / 1_000_000);
+        let has_stepped = (offset - *self.offset.get_or_insert(offset)).abs() > 1000;
+        if has_stepped {
+            self.offset = Some(offset);
+        }
+        has_stepped
+    }
+}
 
 /// Writes the current time of this node's wall clock into an advertisement.
 pub(crate) fn stamp_with_wall_clock(advertisement: &mut Advertisement) {

@@ -1,13 +1,16 @@
 //! The numbers of connections that the nodes send each other, so that each status can show those of
 //! the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use std::time::Duration;
 
 use crate::cluster::gossip_keys::{encode_numbered_values, parse_numbered_values};
-use chinthe_core::{Time, VipId};
+use chinthe_config::{Config, Service};
+use chinthe_core::{ClusterObservation, Member, MemberState, Time, VipId};
+use chinthe_peers::gossip::Directory;
 use chinthe_proxy::Counters;
+use chinthe_report::observe::{ConnectionCounts, address_count_id};
 
 const KEY: &str = "work/";
 const SLOTS: usize = 16;
@@ -17,10 +20,6 @@ const ENTRIES_PER_SLOT: usize = 190;
 /// How often a node publishes its connection counts. They change all the time, so publishing each
 /// change would flood gossip.
 const INTERVAL: Duration = Duration::from_millis(900);
-
-/// A node's connection counts by the id of a service or backend, as (open now, total since the
-/// start). The id of a VIP stands for the connections at its `local_ports`.
-pub(crate) type ConnectionCounts = BTreeMap<u64, (u64, u64)>;
 
 /// This node's connection counts, as gossip keys and values.
 #[derive(Debug, Default)]
@@ -36,11 +35,23 @@ impl OwnConnectionCounts {
     pub(crate) fn gossip_values(
         &mut self,
         counters: &Counters,
+        services: &[Service],
         local_connections: &BTreeMap<VipId, u64>,
         now: Time,
     ) -> Vec<(String, String)> {
         if now >= self.due_at {
             self.due_at = now + INTERVAL;
+            let configured = services.iter().flat_map(|service| &service.backends);
+            let named: BTreeSet<_> = configured
+                .filter(|one| one.address.known().is_none())
+                .map(|one| one.id)
+                .collect();
+            let addresses = counters
+                .addresses
+                .iter()
+                .filter(|(id, _)| named.contains(&id.backend));
+            let addresses =
+                addresses.map(|(id, counted)| (address_count_id(*id), counted.open, counted.begun));
             let services = counters
                 .services
                 .iter()
@@ -53,6 +64,7 @@ impl OwnConnectionCounts {
             let mut entries = local
                 .chain(services)
                 .chain(backends)
+                .chain(addresses)
                 .filter(|(_, open, total)| open + total > 0)
                 .collect::<Vec<_>>();
             // `drain --wait` needs the open connections, and only people read the totals.
@@ -66,24 +78,44 @@ impl OwnConnectionCounts {
     }
 }
 
+/// The connection counts of each other member that runs, by its name.
+pub(crate) fn of_running_members<'a>(
+    gossip: &Directory,
+    cluster: &'a ClusterObservation,
+) -> BTreeMap<&'a str, ConnectionCounts> {
+    let published = cluster.running_members().filter_map(|member| {
+        let entry = gossip.members.get(member.name())?;
+        Some((member.name(), parse_connection_counts(&entry.values)))
+    });
+    published.collect()
+}
+
+/// The last counts of a `member` that has died as text, such as `db 9, web 3`. `None` if it runs or
+/// has stopped in an orderly way.
+pub(crate) fn of_dead_member(
+    member: &Member,
+    gossip: &Directory,
+    config: &Config,
+    now: Time,
+) -> Option<String> {
+    if matches!(member.state(now), MemberState::Alive | MemberState::Left) {
+        return None;
+    }
+    let counts = parse_connection_counts(&gossip.members.get(member.name())?.values);
+    let open = config.services.iter().filter_map(|service| {
+        let (open, _) = counts.get(&service.id.0).filter(|(open, _)| *open > 0)?;
+        Some(format!("{} {open}", service.name))
+    });
+    let text = open.collect::<Vec<_>>().join(", ");
+    Some(if text.is_empty() { "none".into() } else { text })
+}
+
 /// Parses the connection counts that another node has published, from its gossip values.
 pub(crate) fn parse_connection_counts(values: &BTreeMap<String, String>) -> ConnectionCounts {
     let entries = parse_numbered_values::<Vec<(u64, u64, u64)>>(values, KEY).flatten();
     entries
         .map(|(id, open, total)| (id, (open, total)))
         .collect()
-}
-
-/// Adds up the connection counts of several nodes, for each service, backend and VIP.
-pub(crate) fn sum_connection_counts<'a>(
-    nodes: impl Iterator<Item = &'a ConnectionCounts>,
-) -> ConnectionCounts {
-    let mut sums = ConnectionCounts::new();
-    for (id, (open, total)) in nodes.flatten() {
-        let sum = sums.entry(*id).or_default();
-        *sum = (sum.0.saturating_add(*open), sum.1.saturating_add(*total));
-    }
-    sums
 }
 
 #[cfg(test)]
@@ -100,8 +132,12 @@ mod tests {
             counted.connections = 7;
             counted.active = u64::from(id == 4999);
         }
-        let values =
-            OwnConnectionCounts::default().gossip_values(&counters, &BTreeMap::new(), Time::ZERO);
+        let values = OwnConnectionCounts::default().gossip_values(
+            &counters,
+            &[],
+            &BTreeMap::new(),
+            Time::ZERO,
+        );
         let parsed = parse_connection_counts(&values.into_iter().collect());
         assert_eq!([parsed[&0], parsed[&4999]], [(0, 7), (1, 7)]);
     }
@@ -118,7 +154,7 @@ mod tests {
                 .active = 1000 + id;
         }
         let values: BTreeMap<_, _> = own
-            .gossip_values(&counters, &BTreeMap::new(), Time::ZERO)
+            .gossip_values(&counters, &[], &BTreeMap::new(), Time::ZERO)
             .into_iter()
             .collect();
         assert!(values.values().all(|value| value.len() <= MAX_VALUE_LENGTH));
@@ -131,7 +167,7 @@ mod tests {
         );
         let mut count = |now| {
             parse_connection_counts(
-                &own.gossip_values(&Counters::default(), &BTreeMap::new(), now)
+                &own.gossip_values(&Counters::default(), &[], &BTreeMap::new(), now)
                     .into_iter()
                     .collect(),
             )

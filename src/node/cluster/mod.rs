@@ -4,7 +4,6 @@
 pub(crate) mod adoption;
 pub(crate) mod clock_offsets;
 pub(crate) mod connections;
-mod former_problems;
 pub(crate) mod gossip_keys;
 pub(crate) mod reload_messages;
 pub(crate) mod roster;

@@ -1,5 +1,5 @@
-//! Uses of the roster, the core's list of the other nodes, for operators: node names for the
-//! status, scrape targets for Prometheus, and the checks of `chinthe forget`.
+//! Uses of the [`Roster`] for operators: scrape targets for Prometheus, and the checks of
+//! `chinthe forget`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -7,35 +7,9 @@ use std::net::{IpAddr, SocketAddr};
 use crate::cluster::reload_messages::ExpectedNode;
 use crate::setup::Node;
 use chinthe_config::{Failure, did_you_mean};
-use chinthe_core::{ConfiguredNode, NamedNode, Roster};
-use chinthe_report::status::Peer;
+use chinthe_core::Roster;
+use chinthe_report::status::{Peer, peer_from_config_entry};
 use chinthe_wire::member_id;
-
-/// The name and address with which the status shows an entry of `[cluster.nodes]` or `seeds`.
-pub(crate) fn peer_from_config_entry(named: &ConfiguredNode) -> Peer {
-    match &named.node {
-        NamedNode::SeedAddress(address) => unnamed_peer(*address),
-        NamedNode::Listed { name, .. } | NamedNode::SeedName(name) => Peer {
-            name: name.clone(),
-            address: named.addresses.first().map(ToString::to_string),
-        },
-    }
-}
-
-/// The node at an address, as the status shows it: with its name from the configuration file, or
-/// else with the address as its name.
-pub(crate) fn peer_at_address(roster: &Roster, address: IpAddr) -> Peer {
-    let mut entries = roster.configured_nodes().iter();
-    let named = entries.find(|named| named.addresses.contains(&address));
-    named.map_or_else(|| unnamed_peer(address), peer_from_config_entry)
-}
-
-fn unnamed_peer(address: IpAddr) -> Peer {
-    Peer {
-        name: address.to_string(),
-        address: None,
-    }
-}
 
 /// The other nodes that belong to the cluster and have to get a cluster-wide change of the
 /// configuration, by name. Includes configured nodes that have never been seen.

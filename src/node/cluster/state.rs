@@ -7,14 +7,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::cluster::connections::{self, ConnectionCounts};
-use crate::cluster::gossip_keys::{self, ClusterClocks};
+use crate::cluster::clock_offsets::{ClusterClocks, wall_clock_unix_ms};
+use crate::cluster::gossip_keys;
 use crate::cluster::reload_messages::{ClusterReloadView, ReloadParticipant, ReloadRequestsByNode};
 use crate::cluster::roster;
 use crate::setup::Node;
-use chinthe_core::{CheckId, CheckResult, Core, Input, MemberId, Time, Verdict};
+use chinthe_config::Check;
+use chinthe_core::{CheckId, HealthInput, Services};
+use chinthe_core::{Input, MemberId, Members, Roster, Time, Verdict};
 use chinthe_peers::gossip::{Directory, Entry, STATE};
-use chinthe_report::status::Problem;
+use chinthe_report::status::MemberValues;
 use chinthe_wire::member_id;
 
 /// The gossip values of the other members, and the state that this node derives from them. Cloning
@@ -22,10 +24,9 @@ use chinthe_wire::member_id;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClusterState {
     /// The other members' gossip values as they last arrived.
-    directory: Arc<Directory>,
-    /// The members' gossip values at the last evaluation. Only overrides that have changed since
-    /// then are passed to the core.
-    evaluated: Arc<Directory>,
+    pub(crate) directory: Arc<Directory>,
+    /// What this node has read of each member's overrides, by the member's name.
+    overrides: BTreeMap<String, gossip_keys::OverrideReader>,
     /// Each member's health check results for all backends, as last passed to the core.
     /// [`gossip_keys::parse_health_views`] defines the order.
     health_views: BTreeMap<MemberId, Arc<[Verdict]>>,
@@ -35,20 +36,6 @@ pub(crate) struct ClusterState {
     pub(crate) started: u64,
     is_synced: bool,
 }
-
-/// The data from the other members' gossip that the status shows: check results, accepted secrets,
-/// and problems.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct MemberValues {
-    pub(crate) check_results: CheckResults,
-    /// The ids of the secrets that each member accepts, by the member's name.
-    pub(crate) secret_ids: BTreeMap<String, Vec<u32>>,
-    /// The problems that each member sees, by the member's name.
-    problems: BTreeMap<String, Vec<Problem>>,
-}
-
-/// Each other member's result of each `[[check]]`. Members with another configuration are missing.
-pub(crate) type CheckResults = BTreeMap<MemberId, BTreeMap<CheckId, CheckResult>>;
 
 /// The work for the control loop that results from new gossip values: inputs for the core, and
 /// other nodes' requests in a cluster reload.
@@ -63,7 +50,7 @@ impl ClusterState {
     /// cluster's start.
     pub(crate) fn new() -> Self {
         Self {
-            started: gossip_keys::wall_clock_unix_ms(),
+            started: wall_clock_unix_ms(),
             ..Self::default()
         }
     }
@@ -92,18 +79,21 @@ impl ClusterState {
     ) -> GossipChanges {
         let Node { config, digest, .. } = node;
         let directory = Arc::clone(&self.directory);
-        let before = std::mem::replace(&mut self.evaluated, Arc::clone(&directory));
+        self.overrides
+            .retain(|name, _| directory.members.contains_key(name));
         let mut changes = GossipChanges::default();
-        let mut others = MemberValues::default();
+        let mut others = MemberValues {
+            passed_on_several: std::mem::take(&mut self.others.passed_on_several),
+            ..MemberValues::default()
+        };
         for (name, entry) in &directory.members {
             let member = member_id(name);
             // A member that has left may have published overrides that no other node had received
             // before.
-            let new_values = changed_values(entry, before.members.get(name));
-            let overrides = gossip_keys::parse_overrides(&new_values, clocks);
+            let reader = self.overrides.entry(name.clone()).or_default();
             changes
                 .inputs
-                .extend(overrides.map(|(target, entry)| Input::Override { target, entry }));
+                .extend(reader.read(member, &entry.values, clocks));
             if let Some(started) = gossip_keys::parse_cluster_start_time(&entry.values) {
                 self.started = self.started.min(started);
             }
@@ -142,6 +132,33 @@ impl ClusterState {
         changes
     }
 
+    /// Updates the set of the `[[check]]`s that have passed on two nodes at once, from the present
+    /// results and from the sets of the other nodes. Returns whether it has changed.
+    pub(crate) fn record_checks_passing_on_several(
+        &mut self,
+        checks: &[Check],
+        services: &Services,
+        is_present: impl Fn(MemberId) -> bool,
+    ) -> bool {
+        let before = std::mem::take(&mut self.others.passed_on_several);
+        let entries = self.directory.members.values();
+        let reported: BTreeSet<_> = entries
+            .flat_map(|entry| gossip_keys::parse_passed_on_several(&entry.values))
+            .collect();
+        let has_passed = |id: &CheckId| {
+            let members = self.others.check_results.iter();
+            let results = members
+                .filter(|(member, _)| is_present(**member))
+                .filter_map(|(_, results)| results.get(id).copied())
+                .chain([services.check_result(*id)]);
+            let passing = results.filter(|result| result.verdict == Verdict::Up);
+            before.contains(id) || reported.contains(id) || passing.count() >= 2
+        };
+        self.others.passed_on_several =
+            checks.iter().map(|one| one.id).filter(has_passed).collect();
+        self.others.passed_on_several != before
+    }
+
     /// Stores a member's health check results for all backends, from its gossip `entry`. Returns an
     /// input for the core for each service whose results have changed.
     fn update_health_views(&mut self, member: MemberId, entry: &Entry, node: &Node) -> Vec<Input> {
@@ -163,11 +180,11 @@ impl ClusterState {
             let range = start..start + service.backends.len();
             start = range.end;
             if before.and_then(|before| before.get(range.clone())) != views.get(range.clone()) {
-                inputs.push(Input::HealthViews {
+                inputs.push(Input::Health(HealthInput::HealthViews {
                     member,
                     service: service.id,
                     verdicts: views[range].to_vec(),
-                });
+                }));
             }
         }
         self.health_views.insert(member, views.into());
@@ -182,25 +199,33 @@ impl ClusterState {
 
     /// Returns true once: when the gossip values of all live members have arrived for the first
     /// time. A starting node then knows the operator's overrides.
-    pub(crate) fn detect_first_gossip_sync(&mut self, core: &Core, now: Time) -> bool {
+    pub(crate) fn detect_first_gossip_sync(&mut self, members: &Members, now: Time) -> bool {
         if self.is_synced {
             return false;
         }
-        let published = self
-            .directory
-            .members
-            .iter()
-            .filter(|(_, entry)| entry.values.contains_key(STATE));
+        let published = self.directory.members.iter().filter(|(name, entry)| {
+            let has_table = self
+                .overrides
+                .get(*name)
+                .is_some_and(|read| read.has_been_whole);
+            entry.values.contains_key(STATE)
+                && (has_table || gossip_keys::has_version_0_7(&entry.values))
+        });
         let received: BTreeSet<MemberId> = published.map(|(name, _)| member_id(name)).collect();
-        let mut live = core.members().alive(now).peekable();
+        let mut live = members.alive(now).peekable();
         self.is_synced = live.peek().is_some() && live.all(|(id, _)| received.contains(&id));
         self.is_synced
     }
 
+    /// Whether the member with this name runs version 0.7.0.
+    pub(crate) fn has_version_0_7(&self, member: &str) -> bool {
+        let entry = self.directory.members.get(member);
+        entry.is_some_and(|entry| gossip_keys::has_version_0_7(&entry.values))
+    }
+
     /// Collects what this node needs to coordinate a reload of the whole cluster: the other nodes,
     /// each with its answer to this node's request.
-    pub(crate) fn cluster_reload_view(&self, core: &Core, node: &Node) -> ClusterReloadView {
-        let roster = core.roster();
+    pub(crate) fn cluster_reload_view(&self, roster: &Roster, node: &Node) -> ClusterReloadView {
         let members = roster::expected_nodes(roster)
             .into_iter()
             .map(|(name, expected)| {
@@ -223,47 +248,6 @@ impl ClusterState {
             names: roster.names().map(str::to_owned).collect(),
         }
     }
-
-    /// The connection counts of each other member that is alive or suspect, by its name.
-    pub(crate) fn member_connection_counts<'a>(
-        &self,
-        core: &'a Core,
-        now: Time,
-    ) -> BTreeMap<&'a str, ConnectionCounts> {
-        let published = core
-            .members()
-            .alive_or_suspect(now)
-            .filter_map(|(_, member)| {
-                let entry = self.directory.members.get(member.name())?;
-                Some((
-                    member.name(),
-                    connections::parse_connection_counts(&entry.values),
-                ))
-            });
-        published.collect()
-    }
-
-    /// The problems that the running members have published by gossip, each with the member's name.
-    pub(crate) fn member_problems(&self, core: &Core, now: Time) -> Vec<(&str, &Problem)> {
-        let present = self
-            .others
-            .problems
-            .iter()
-            .filter(|(name, _)| core.is_node_running(member_id(name), now));
-        present
-            .flat_map(|(name, problems)| problems.iter().map(move |problem| (&**name, problem)))
-            .collect()
-    }
-}
-
-fn changed_values(entry: &Entry, before: Option<&Entry>) -> BTreeMap<String, String> {
-    let mut changed = BTreeMap::new();
-    for (key, value) in entry.values.iter() {
-        if before.and_then(|before| before.values.get(key)) != Some(value) {
-            changed.insert(key.clone(), value.clone());
-        }
-    }
-    changed
 }
 
 #[cfg(test)]
@@ -303,7 +287,7 @@ mod tests {
             identity,
             digest: DIGEST.into(),
         };
-        let stored: Vec<_> = include_str!("../../../tests/versions/0.6.0/overrides.txt")
+        let stored: Vec<_> = include_str!("../../../tests/versions/0.7.0/overrides.txt")
             .lines()
             .collect();
         let mut state = ClusterState::default();
@@ -325,7 +309,13 @@ mod tests {
             identity,
             digest: DIGEST.into(),
         };
-        let values = gossip_keys::own_gossip_values(&core, &node, None);
+        let values = gossip_keys::own_gossip_values(
+            core.services(),
+            core.roster(),
+            &core.orphaned_overrides(),
+            &node,
+            None,
+        );
         let (key, letters) = values
             .into_iter()
             .find(|(key, _)| key == "h")
@@ -334,11 +324,11 @@ mod tests {
         let service = node.config.services[0].id;
         let view = |verdict| {
             let verdicts = vec![verdict; letters.len()];
-            Input::HealthViews {
+            Input::Health(HealthInput::HealthViews {
                 member: member_id("ha2"),
                 service,
                 verdicts,
-            }
+            })
         };
         let values = [(key.as_str(), up.as_str())];
         state.set_gossip_directory(directory(&values));
@@ -348,7 +338,7 @@ mod tests {
                 ..node.clone()
             };
             let mut inputs = state.evaluate_gossip(&node, |_| true, CLOCKS).inputs;
-            inputs.retain(|input| matches!(input, Input::HealthViews { .. }));
+            inputs.retain(|input| matches!(input, Input::Health(HealthInput::HealthViews { .. })));
             inputs
         };
         let mut update = |digest| evaluate(&mut state, digest);

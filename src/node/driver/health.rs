@@ -2,33 +2,45 @@
 //! and `notify` commands: the orders for that thread, and the conversion of its results into inputs
 //! for the core.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crate::observe::Reporter;
+use crate::services::path_checks;
 use crate::setup::Node;
 use chinthe_config::{self as config, Config, Transport};
+use chinthe_core::HealthInput;
+use chinthe_core::PathInput;
+use chinthe_core::VipInput;
 use chinthe_core::notify::{NotifyRepetition, NotifySchedule};
 use chinthe_core::{
-    AdminState, BackendId, CheckFailure, CheckId, CommandFailure, Core, Input, Service, Transition,
-    Verdict, VipId, VipInstance,
+    AdminState, BackendId, CheckFailure, CheckId, Claimant, CommandFailure, Holders, Input,
+    NodeObservation, Output, Service, Services, Time, Transition, VipId, VipInstance, Vips,
 };
 use chinthe_health::{
-    AgentReport, Commands, HealthCheckResult, HealthChecks, LookupResult, NotifyFailure,
-    StateChange,
+    AgentReport, Commands, HealthCheckResult, HealthChecks, HealthReport, LookupResult,
+    NotifyFailure, StateChange,
 };
 use chinthe_privileged::clock;
 use chinthe_proxy::{ConnectFailure, ProxyReport};
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::Event;
 
+/// How long a tracked file may be empty. A job that writes it with `>` empties it when it starts.
+const LONGEST_JOB: Duration = Duration::from_secs(60);
+
 /// The control loop's handle for the `health` thread, which runs the health checks and the `notify`
 /// commands.
 pub(crate) struct HealthThread {
-    pub(super) checks: HealthChecks,
+    checks: HealthChecks,
+    /// The backends with a new result since the last [`adapt_intervals`](Self::adapt_intervals).
+    checked: BTreeSet<BackendId>,
     pub(super) notify: NotifySchedule,
     /// The VIPs whose `notify` command has failed for their latest change of state, each with the
     /// failure.
     notify_failures: BTreeMap<VipId, NotifyFailure>,
+    /// The checks whose file has no number, each with whether it is empty, and since when.
+    without_number: BTreeMap<CheckId, (bool, Time)>,
 }
 
 impl HealthThread {
@@ -36,29 +48,133 @@ impl HealthThread {
         checks.replace(&config.services, &config.checks);
         Self {
             checks,
+            checked: BTreeSet::new(),
             notify: NotifySchedule::default(),
             notify_failures: BTreeMap::new(),
+            without_number: BTreeMap::new(),
         }
     }
 
-    /// Restarts the health checks for a reloaded configuration. `core` must have been reloaded with
-    /// that configuration before.
-    pub(super) fn reload(&mut self, config: &Config, core: &Core) {
+    /// Restarts the health checks for a reloaded configuration. The core must have been reloaded before.
+    pub(super) fn reload(&mut self, config: &Config, vips: &Vips, services: &Services) {
         self.notify_failures
-            .retain(|id, _| core.vip(*id).is_some_and(VipInstance::has_notify));
+            .retain(|id, _| vips.get(*id).is_some_and(VipInstance::has_notify));
+        self.without_number
+            .retain(|id, _| config.checks.iter().any(|check| check.id == *id));
         self.checks.replace(&config.services, &config.checks);
         // `replace` has started the checks of all new and changed backends, so pause those of
         // backends in maintenance again.
-        for backend in core.services().iter().flat_map(Service::backends) {
+        for backend in services.iter().flat_map(Service::backends) {
             if backend.admin_state() == AdminState::Maint {
                 self.checks.pause(backend.id(), true);
             }
         }
     }
 
+    /// Carries out an output of the core, if it concerns a check or a `notify` command.
+    pub(super) fn handle_output(&mut self, output: &Output, node: &Node) {
+        match *output {
+            Output::CheckBackend { backend } => self.checks.check_now(backend),
+            Output::PauseHealthChecks { backend, pause } => self.checks.pause(backend, pause),
+            Output::SuspectPort { backend, address } => {
+                self.checks.report_closed_port(backend, address);
+            }
+            Output::RunCheck { check } => self.checks.run_now(check),
+            Output::CheckPaths(ref planned) => {
+                let checks = planned.iter().filter_map(|(number, check)| {
+                    Some((
+                        *number,
+                        path_checks::path_check_for_health_thread(check.clone(), &node.config)?,
+                    ))
+                });
+                self.checks.check_paths(checks.collect());
+            }
+            Output::Conflict {
+                vip,
+                by: Claimant::Member(_),
+            } => self.notify.record_conflict(vip, clock::now()),
+            Output::Transition(ref transition) => self.start_notify_commands(transition, node),
+            _ => {}
+        }
+    }
+
+    /// Returns the input for the core that follows from a report of the `health` thread.
+    pub(super) fn handle_report(
+        &mut self,
+        result: HealthReport,
+        services: &Services,
+        config: &Config,
+        report: &mut Reporter,
+    ) -> Option<Input> {
+        match result {
+            HealthReport::Backend(result) => {
+                if !result.is_repeated {
+                    self.checked.insert(result.backend);
+                }
+                health_result_to_input(&result, services, report)
+            }
+            HealthReport::Agent(agent) => agent_report_to_input(agent, services, report),
+            HealthReport::Lookup(result) => dns_result_to_input(result, services),
+            HealthReport::Command {
+                check,
+                outcome,
+                began_at,
+                is_extra,
+            } => {
+                self.without_number.remove(&check);
+                check_result_to_input(check, &outcome, began_at, is_extra, config, report)
+            }
+            HealthReport::NoNumber { check, is_empty } => {
+                if self.without_number.get(&check).map(|known| known.0) != Some(is_empty) {
+                    self.without_number.insert(check, (is_empty, clock::now()));
+                }
+                // An empty file keeps the last result, even one from before an upgrade. Other text
+                // counts as 0, as in keepalived.
+                let last = services.check_result(check).number;
+                let number = last.filter(|_| is_empty).unwrap_or(0);
+                Some(Input::Health(HealthInput::FileChecked { check, number }))
+            }
+            HealthReport::Notified { change, failure } => {
+                self.handle_notify_result(&change, failure)
+            }
+            HealthReport::Path { number, outcome } => {
+                // A failed path check can move the VIP before the next regular snapshot, and the
+                // failure would then be missing from the log.
+                report.status.request_snapshot(None);
+                let outcome = path_checks::to_core_outcome(&outcome);
+                Some(Input::Path(PathInput::Checked { number, outcome }))
+            }
+        }
+    }
+
+    /// The problems of tracked files without a number.
+    pub(super) fn file_problems(
+        &self,
+        config: &Config,
+        now: Time,
+    ) -> impl Iterator<Item = Problem> {
+        config.checks.iter().filter_map(move |check| {
+            let &(is_empty, since) = self.without_number.get(&check.id)?;
+            (!is_empty || now.since(since) >= LONGEST_JOB).then(|| Problem::NumberMissing {
+                check: check.name.clone(),
+                is_empty,
+            })
+        })
+    }
+
+    /// Returns the input for the core that follows from a client's connect to a backend.
+    pub(super) fn handle_proxy_report(
+        &self,
+        report: ProxyReport,
+        config: &Config,
+    ) -> Option<Input> {
+        self.forward_udp_refusal_to_health_check(report, config);
+        connect_report_to_input(report)
+    }
+
     /// If `report` says that a UDP backend has refused a client's datagram, passes that on to the
     /// backend's health check.
-    pub(super) fn forward_udp_refusal_to_health_check(&self, report: ProxyReport, config: &Config) {
+    fn forward_udp_refusal_to_health_check(&self, report: ProxyReport, config: &Config) {
         let udp = config
             .services
             .iter()
@@ -77,7 +193,7 @@ impl HealthThread {
     }
 
     /// Starts the `notify` commands for a VIP's state transition. Does not wait for them.
-    pub(super) fn start_notify_commands(&mut self, transition: &Transition, node: &Node) {
+    fn start_notify_commands(&mut self, transition: &Transition, node: &Node) {
         self.notify_failures.remove(&transition.vip);
         if node
             .vip(transition.vip)
@@ -90,11 +206,18 @@ impl HealthThread {
 
     /// Runs `notify` commands again when a repetition is due. After a failure only the failed
     /// commands run.
-    pub(super) fn repeat_due_notify_commands(&mut self, core: &Core, node: &Node) {
+    pub(super) fn repeat_due_notify_commands(
+        &mut self,
+        own: NodeObservation,
+        Holders { vips, members }: Holders<'_>,
+        node: &Node,
+    ) {
         for NotifyRepetition {
             transition,
             is_after_failure,
-        } in self.notify.take_due_repetitions(core, clock::now())
+        } in self
+            .notify
+            .take_due_repetitions(own, vips, members, clock::now())
         {
             let failure = if is_after_failure {
                 self.notify_failures.get(&transition.vip)
@@ -110,21 +233,23 @@ impl HealthThread {
     }
 
     /// A problem for each VIP whose `notify` command has failed.
-    pub(super) fn problems(&self, core: &Core) -> Vec<Problem> {
+    pub(super) fn problems(&self, vips: &Vips) -> Vec<Problem> {
         let problem = |(vip, failure): (&VipId, &NotifyFailure)| {
             Some(Problem::NotifyFailed {
-                vip: core.vip(*vip)?.name().into(),
+                vip: vips.get(*vip)?.name().into(),
                 reason: failure.reason.clone(),
             })
         };
         self.notify_failures.iter().filter_map(problem).collect()
     }
 
-    /// Passes to the health checker which addresses of the backend `id` are considered down,
-    /// because the check interval depends on that.
-    pub(super) fn send_down_backend_addresses(&self, id: BackendId, core: &Core) {
-        if let Some((_, backend)) = core.backend(id) {
-            self.checks.set_down(id, backend.addresses_down());
+    /// Tells the health checks which addresses are down after their latest results, because the
+    /// interval depends on that. Call this when the core has recorded the results.
+    pub(super) fn adapt_intervals(&mut self, services: &Services) {
+        for id in std::mem::take(&mut self.checked) {
+            if let Some((_, backend)) = services.backend(id) {
+                self.checks.set_down(id, backend.addresses_down());
+            }
         }
     }
 
@@ -142,7 +267,7 @@ impl HealthThread {
     /// Records the result of the `notify` commands that ran for a VIP's change of state, and logs a
     /// failure. Returns the result as an input for the core, or `None` if a later run of the
     /// commands has made it obsolete.
-    pub(super) fn handle_notify_result(
+    fn handle_notify_result(
         &mut self,
         change: &StateChange,
         failure: Option<NotifyFailure>,
@@ -164,13 +289,13 @@ impl HealthThread {
         self.notify_failures.remove(&vip);
         self.notify_failures
             .extend(failure.map(|failure| (vip, failure)));
-        Some(Input::Notified { vip, has_failed })
+        Some(Input::Vip(vip, VipInput::Notified { has_failed }))
     }
 }
 
-pub(super) fn health_result_to_input(
+fn health_result_to_input(
     result: &HealthCheckResult,
-    core: &Core,
+    services: &Services,
     report: &mut Reporter,
 ) -> Option<Input> {
     let HealthCheckResult {
@@ -181,7 +306,7 @@ pub(super) fn health_result_to_input(
         is_extra,
         ..
     } = *result;
-    let (service, backend) = core.backend(id)?;
+    let (service, backend) = services.backend(id)?;
     // Ignore a stale result: the address of the backend has changed.
     if !backend.has_endpoint(address) {
         return None;
@@ -201,27 +326,27 @@ pub(super) fn health_result_to_input(
     let failure = result.outcome.clone().err();
     let age = began_at.elapsed();
     Some(if is_repeated {
-        Input::HealthRepeated {
+        Input::Health(HealthInput::HealthRepeated {
             backend: id,
             address,
             failure,
             at: clock::now() - age,
             duration: *result.outcome.as_ref().unwrap_or(&age),
-        }
+        })
     } else {
-        Input::HealthChecked {
+        Input::Health(HealthInput::HealthChecked {
             backend: id,
             address,
             failure,
             age,
             is_extra,
-        }
+        })
     })
 }
 
-pub(super) fn agent_report_to_input(
+fn agent_report_to_input(
     agent: AgentReport,
-    core: &Core,
+    services: &Services,
     report: &Reporter,
 ) -> Option<Input> {
     let AgentReport {
@@ -230,7 +355,7 @@ pub(super) fn agent_report_to_input(
         advice,
         reason,
     } = agent;
-    let (_, backend) = core.backend(id)?;
+    let (_, backend) = services.backend(id)?;
     // Ignore a stale report: the address of the backend has changed.
     if !backend.has_endpoint(Some(address)) {
         return None;
@@ -239,15 +364,15 @@ pub(super) fn agent_report_to_input(
     if let Some(failure) = &failure {
         report.metrics.backend(id)?.count_check(Err(failure.kind()));
     }
-    Some(Input::Advised {
+    Some(Input::Health(HealthInput::AgentReported {
         backend: id,
         address,
         advice,
         failure,
-    })
+    }))
 }
 
-pub(super) fn dns_result_to_input(result: LookupResult, core: &Core) -> Option<Input> {
+fn dns_result_to_input(result: LookupResult, services: &Services) -> Option<Input> {
     let LookupResult {
         backend: id,
         name,
@@ -255,7 +380,7 @@ pub(super) fn dns_result_to_input(result: LookupResult, core: &Core) -> Option<I
         failure,
         has_changed,
     } = result;
-    let (service, backend) = core.backend(id)?;
+    let (service, backend) = services.backend(id)?;
     if has_changed {
         let service = service.name();
         let backend = backend.name();
@@ -282,15 +407,15 @@ pub(super) fn dns_result_to_input(result: LookupResult, core: &Core) -> Option<I
             .emit();
         }
     }
-    Some(Input::Resolved {
+    Some(Input::Health(HealthInput::Resolved {
         backend: id,
         name,
         addresses,
         failure,
-    })
+    }))
 }
 
-pub(super) fn check_result_to_input(
+fn check_result_to_input(
     id: CheckId,
     outcome: &Result<(), CommandFailure>,
     began_at: std::time::Instant,
@@ -304,50 +429,26 @@ pub(super) fn check_result_to_input(
     }
     let check = config.checks.iter().find(|check| check.id == id)?;
     Some(match (outcome, &check.kind) {
-        (Ok(()), config::CheckKind::File(_)) => Input::FileChecked {
+        (Ok(()), config::CheckKind::File(_)) => Input::Health(HealthInput::FileChecked {
             check: id,
             number: 0,
-        },
-        (Err(CommandFailure::Number(number)), _) => Input::FileChecked {
+        }),
+        (Err(CommandFailure::Number(number)), _) => Input::Health(HealthInput::FileChecked {
             check: id,
             number: *number,
-        },
-        _ => Input::CommandChecked {
+        }),
+        _ => Input::Health(HealthInput::CommandChecked {
             check: id,
             failure: outcome.clone().err(),
             age: began_at.elapsed(),
             is_extra,
-        },
+        }),
     })
-}
-
-/// Logs that the `[[check]]` with this `id` has changed from the state `from` to up or down,
-/// according to `outcome`.
-pub(super) fn log_check_verdict_change(
-    id: CheckId,
-    from: Verdict,
-    outcome: Result<(), CommandFailure>,
-    config: &Config,
-) {
-    let Some(check) = config.checks.iter().find(|check| check.id == id) else {
-        return;
-    };
-    let check = &check.name;
-    let from = from.as_str();
-    match outcome {
-        Ok(()) => Event::CheckUp { check, from }.emit(),
-        Err(failure) => Event::CheckDown {
-            check,
-            from,
-            reason: &failure.to_string(),
-        }
-        .emit(),
-    }
 }
 
 /// Converts the proxy's report about a connection attempt to a backend into an input for the core.
 /// `None` for other reports, and for failures that this node has caused itself.
-pub(super) fn connect_report_to_input(report: ProxyReport) -> Option<Input> {
+fn connect_report_to_input(report: ProxyReport) -> Option<Input> {
     match report {
         // A missing route or local port is a fault of this node, so the backend is not ejected. If
         // the fault lasts, the health checks fail too.
@@ -357,12 +458,21 @@ pub(super) fn connect_report_to_input(report: ProxyReport) -> Option<Input> {
         } => None,
         ProxyReport::ConnectFailed {
             backend, address, ..
-        } => Some(Input::ConnectFailed { backend, address }),
+        } => Some(Input::Health(HealthInput::ConnectFailed {
+            backend,
+            address,
+        })),
         ProxyReport::ConnectOverdue { backend, address } => {
-            Some(Input::ConnectOverdue { backend, address })
+            Some(Input::Health(HealthInput::ConnectOverdue {
+                backend,
+                address,
+            }))
         }
         ProxyReport::ConnectSucceeded { backend, address } => {
-            Some(Input::ConnectSucceeded { backend, address })
+            Some(Input::Health(HealthInput::ConnectSucceeded {
+                backend,
+                address,
+            }))
         }
         _ => None,
     }

@@ -1,5 +1,5 @@
 //! The control loop's communication with the other nodes: encrypted messages, gossip, and the
-//! choice of this node's own address and of the recipients.
+//! choice of the recipients.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -9,22 +9,24 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::own_address::{OwnAddress, addresses_of_seed};
 use crate::background::{SeedName, seed_host_names};
-use crate::cluster::clock_offsets::{ClockOffsets, stamp_with_wall_clock};
-use crate::cluster::gossip_keys::{
-    self, ClusterClocks, member_clock_offset_ms, wall_clock_unix_ms,
+use crate::cluster::clock_offsets::{
+    ClockOffsets, ClusterClocks, stamp_with_wall_clock, wall_clock_unix_ms,
 };
+use crate::cluster::gossip_keys;
 use crate::cluster::reload_messages::ReloadRequestsByNode;
-use crate::cluster::roster::own_admin_address;
+
 use crate::cluster::state::ClusterState;
 use crate::observe::Reporter;
 use crate::services::forwarding::KernelForwarding;
 use crate::setup::Node;
-use chinthe_config::identity::{self, ThisHost};
 use chinthe_config::{Failure, MAX_NODES};
+use chinthe_core::NodeInput;
+use chinthe_core::PeerInput;
 use chinthe_core::{
-    Advertisement, Core, Incarnation, Input, Member, MemberId, MemberState, Message, Override,
-    OverrideTarget, Time,
+    Advertisement, Incarnation, Input, Member, MemberId, Members, Message, Output, Override,
+    OverrideTarget, Overrides, Roster, Time,
 };
 use chinthe_peers::gossip::{self, Gossip};
 use chinthe_peers::{self as peers, Peers, Received};
@@ -37,13 +39,12 @@ use chinthe_wire::seal::{Channel, Keyring, Reject, SavedEnvelope};
 /// exceeds what fits into the sockets' buffers, so a round reads all that arrived before it, but a
 /// flood can't keep it reading.
 const READ_LIMIT: usize = 2048;
-/// How long this node's own IP address has to be missing from the host before the node uses another
-/// one. A restart of the network or a new DHCP lease removes an address for a moment.
-const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The shortest time between two updates of the key-value pairs that this node publishes by gossip.
 /// Each update has to go through all backends.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The part of the driver that talks to the other nodes. `peers` carries the election's messages, which
+/// are urgent. `gossip` carries everything else, and `cluster` is what this node has learnt from it.
 pub(crate) struct ClusterNetwork {
     pub(super) peers: Peers,
     pub(super) gossip: Gossip,
@@ -54,20 +55,15 @@ pub(crate) struct ClusterNetwork {
     pub(crate) reload_requests: watch::Sender<ReloadRequestsByNode>,
     /// Whether the roster (the list of the cluster's nodes) has changed since the other nodes'
     /// gossip values were last evaluated. They then have to be evaluated again.
-    pub(super) has_other_roster: bool,
-    /// Whether an operator has set this node's name with `--node`.
-    is_name_chosen: bool,
-    /// When this node looks for another address of its own. Set while its current address is
-    /// missing from the host.
-    check_address_at: Option<Time>,
-    /// Whether a host name in `cluster.seeds` resolves to other addresses than when this node last
-    /// chose its own address.
-    has_other_seeds: bool,
+    has_other_roster: bool,
+    own_address: OwnAddress,
     /// The core's revision (a counter of its changes) and the cluster's start time when this node
     /// last published its gossip values. `None` forces the next publication, after a change that
     /// the revision doesn't count.
     published_revision: Option<(u64, u64)>,
-    override_slots: gossip_keys::OverrideSlots,
+    overrides: gossip_keys::OverridePublisher,
+    /// The overrides have changed since they were last published.
+    has_other_overrides: bool,
     may_publish_at: Time,
     clock_offsets: ClockOffsets,
 }
@@ -103,28 +99,26 @@ impl ClusterNetwork {
             seed_names: watch::Sender::new(seed_host_names(&node.config)),
             reload_requests: watch::Sender::default(),
             has_other_roster: false,
-            is_name_chosen,
-            check_address_at: None,
-            has_other_seeds: false,
+            own_address: OwnAddress::new(is_name_chosen),
             published_revision: None,
-            override_slots: gossip_keys::OverrideSlots::default(),
+            overrides: gossip_keys::OverridePublisher::default(),
+            has_other_overrides: true,
             may_publish_at: Time::ZERO,
             clock_offsets: ClockOffsets::default(),
         }
     }
 
-    pub(super) fn save(&self, core: &Core) -> SavedClusterNetwork {
-        let members = core.members().iter().map(|(id, member)| SavedMember {
+    pub(super) fn save(&self, members: &Members, overrides: &Overrides) -> SavedClusterNetwork {
+        let members = members.iter().map(|(id, member)| SavedMember {
             id,
             address: member.address(),
             incarnation: member.incarnation(),
             seen_at: member.last_seen_at(),
             advertisement: message::encode(&Message::Advertisement(member.advertisement().clone())),
         });
-        let overrides = core
-            .overrides()
+        let overrides = overrides
             .iter()
-            .map(|(target, entry)| (target.clone(), *entry, entry.expires_at));
+            .map(|(target, entry)| (target.clone(), entry.clone(), entry.expires_at));
         SavedClusterNetwork {
             envelopes: self.peers.save(),
             members: members.collect(),
@@ -138,13 +132,13 @@ impl ClusterNetwork {
     pub(super) fn restore(&mut self, saved: SavedClusterNetwork, now: Time) -> Vec<(Input, Time)> {
         self.peers.restore(&saved.envelopes, now);
         let members = saved.members.iter().filter_map(|member| {
-            let input = Input::Received {
+            let input = Input::Peer(PeerInput::Received {
                 from: member.id,
                 address: member.address,
                 incarnation: member.incarnation,
                 message: message::decode(&member.advertisement).ok()?,
                 age: Duration::ZERO,
-            };
+            });
             Some((input, member.seen_at))
         });
         let overrides = saved
@@ -180,12 +174,12 @@ impl ClusterNetwork {
                 None => break,
                 Some(Received::Input(channel, input)) => {
                     report.count_peer_messages(channel, "in", 1);
-                    if let Input::Received {
+                    if let Input::Peer(PeerInput::Received {
                         from,
                         message: Message::Advertisement(advertisement),
                         age,
                         ..
-                    } = &input
+                    }) = &input
                     {
                         self.clock_offsets.record_sample(
                             *from,
@@ -202,7 +196,7 @@ impl ClusterNetwork {
                         .peers
                         .recipients()
                         .contains(&(address, peers::PORT).into());
-                    inputs.push(Input::Contact(address));
+                    inputs.push(Input::Node(NodeInput::Contact(address)));
                 }
                 Some(Received::Handshake | Received::Incomplete) => {}
                 Some(Received::Connections(from, message)) => {
@@ -216,7 +210,10 @@ impl ClusterNetwork {
                         Reject::Version,
                         Some(from),
                     );
-                    inputs.extend([Input::OtherVersion, Input::Contact(from.ip())]);
+                    inputs.extend([
+                        Input::Node(NodeInput::OtherVersion),
+                        Input::Node(NodeInput::Contact(from.ip())),
+                    ]);
                 }
                 Some(Received::Rejected(channel, reason, from)) => {
                     report.report_rejected_message(channel, reason, Some(from));
@@ -226,33 +223,74 @@ impl ClusterNetwork {
         (inputs, is_proven)
     }
 
+    /// Carries out an output of the core, if it concerns the other nodes. Returns whether the
+    /// recipients have changed.
+    pub(super) fn handle_output(
+        &mut self,
+        output: Output,
+        members: &Members,
+        roster: &Roster,
+        report: &Reporter,
+    ) -> bool {
+        match output {
+            Output::Send { to, message } => self.send_to_member(to, message, members, report),
+            Output::PoolsChanged | Output::CheckChanged { .. } => {
+                self.mark_gossip_values_outdated();
+            }
+            Output::OverridesChanged { .. } => self.mark_overrides_outdated(),
+            Output::MemberRemoved { member } => {
+                self.peers.remove_member(member);
+                self.cluster.remove_member(member);
+            }
+            Output::RosterChanged => {
+                self.mark_gossip_values_outdated();
+                self.has_other_roster = true;
+                return self.update_peer_recipient_addresses(roster);
+            }
+            _ => {}
+        }
+        false
+    }
+
+    /// Does the work of one round, and returns the inputs for the core.
+    pub(super) fn poll(&mut self, members: &Members, node: &Node) -> Vec<Input> {
+        let mut inputs = Vec::new();
+        // A node's values can arrive before its first advertisement adds it to the roster.
+        if std::mem::take(&mut self.has_other_roster) {
+            inputs = self.evaluate_gossip(members, node);
+        }
+        // A starting node takes no VIP before it has the others' health views and overrides.
+        if self.cluster.detect_first_gossip_sync(members, clock::now()) {
+            inputs.push(Input::Node(NodeInput::Synced));
+        }
+        inputs
+    }
+
     pub(super) fn broadcast_advertisement(
         &mut self,
         mut advertisement: Advertisement,
-        core: &mut Core,
+        may_send_beacon: bool,
         report: &Reporter,
     ) {
         stamp_with_wall_clock(&mut advertisement);
-        let (sent, beacons) = self
-            .peers
-            .advertise(advertisement, core.confirm_beacon_may_be_sent(clock::now()));
+        let (sent, beacons) = self.peers.advertise(advertisement, may_send_beacon);
         report.count_peer_messages(Channel::Advertisement, "out", sent);
         report.count_peer_messages(Channel::Beacon, "out", beacons);
         let failures = &report.metrics.counters.peer_send_failures;
         failures.with([]).inc_by(self.peers.take_send_failures());
     }
 
-    pub(super) fn send_to_member(
+    fn send_to_member(
         &mut self,
         to: MemberId,
         mut message: Message,
-        core: &Core,
+        members: &Members,
         report: &Reporter,
     ) {
         if let Message::Advertisement(advertisement) = &mut message {
             stamp_with_wall_clock(advertisement);
         }
-        let Some(address) = core.members().get(to).map(Member::address) else {
+        let Some(address) = members.get(to).map(Member::address) else {
             return;
         };
         self.peers.send(address, &message);
@@ -261,8 +299,8 @@ impl ClusterNetwork {
 
     /// Passes the addresses of the nodes that this node has to send to from the core to the peer
     /// sockets and to gossip. Returns whether the addresses have changed.
-    pub(super) fn update_peer_recipient_addresses(&mut self, core: &Core) -> bool {
-        let addresses = core.roster().recipients().iter();
+    pub(super) fn update_peer_recipient_addresses(&mut self, roster: &Roster) -> bool {
+        let addresses = roster.recipients().iter();
         let recipients: Vec<_> = addresses
             .map(|ip| SocketAddr::new(*ip, peers::PORT))
             .collect();
@@ -280,14 +318,14 @@ impl ClusterNetwork {
         &mut self,
         host: String,
         found: &[SocketAddr],
-        core: &Core,
+        roster: &Roster,
     ) -> Option<Input> {
         let addresses: Vec<IpAddr> = found.iter().map(SocketAddr::ip).collect();
-        if addresses.is_empty() || addresses == addresses_of_seed(core, &host) {
+        if addresses.is_empty() || addresses == addresses_of_seed(roster, &host) {
             return None;
         }
-        self.has_other_seeds = true;
-        Some(Input::SeedResolved { host, addresses })
+        self.own_address.handle_other_seeds();
+        Some(Input::Node(NodeInput::SeedResolved { host, addresses }))
     }
 
     /// Handles a report of the gossip thread. Returns the inputs for the core, or an error if the
@@ -295,7 +333,7 @@ impl ClusterNetwork {
     pub(super) fn handle_gossip(
         &mut self,
         news: gossip::Report,
-        core: &Core,
+        members: &Members,
         node: &Node,
         report: &mut Reporter,
     ) -> Result<Vec<Input>, Failure> {
@@ -303,7 +341,7 @@ impl ClusterNetwork {
             gossip::Report::Directory(directory) => {
                 report.events.set_peers(&directory);
                 self.cluster.set_gossip_directory(directory);
-                let inputs = self.evaluate_gossip(core, node);
+                let inputs = self.evaluate_gossip(members, node);
                 report.failovers.cluster_started = self.cluster.started;
                 return Ok(inputs);
             }
@@ -386,110 +424,111 @@ impl ClusterNetwork {
 
     /// Applies a reloaded configuration, whose VIPs have these `interfaces`, to the peers and
     /// gossip. Returns the inputs for the core.
-    pub(super) fn reload(&mut self, interfaces: &[String], core: &Core, node: &Node) -> Vec<Input> {
+    pub(super) fn reload(
+        &mut self,
+        interfaces: &[String],
+        members: &Members,
+        node: &Node,
+    ) -> Vec<Input> {
         if let Err(error) = self.peers.set_interfaces(interfaces) {
             tracing::warn!("{error}");
         }
         self.seed_names.send_replace(seed_host_names(&node.config));
         self.cluster.invalidate_health_views();
-        self.evaluate_gossip(core, node)
+        self.evaluate_gossip(members, node)
     }
 
     /// Evaluates the key-value pairs that the other nodes have published by gossip. Returns the
     /// resulting inputs for the core, and passes the nodes' reload requests to the background
     /// thread.
-    pub(super) fn evaluate_gossip(&mut self, core: &Core, node: &Node) -> Vec<Input> {
-        let changes = with_member_clocks(core, |clocks| {
+    fn evaluate_gossip(&mut self, members: &Members, node: &Node) -> Vec<Input> {
+        let changes = with_member_clocks(members, |clocks| {
             self.cluster
-                .evaluate_gossip(node, |id| core.is_node_running(id, clocks.now), clocks)
+                .evaluate_gossip(node, |id| members.is_running(id, clocks.now), clocks)
         });
         self.reload_requests.send_replace(changes.reload_requests);
         changes.inputs
     }
 
-    /// Makes the next `publish_gossip_values` recompute what this node publishes by gossip, because
+    /// Makes the next round recompute what this node publishes by gossip, because
     /// a health state, an override, a secret or the configuration has changed.
     pub(super) fn mark_gossip_values_outdated(&mut self) {
         self.published_revision = None;
     }
 
-    /// Recomputes the key-value pairs that this node publishes by gossip, if they may have changed,
-    /// and at most once per `PUBLISH_INTERVAL`. Gossip sends only the pairs that really differ.
-    pub(super) fn publish_gossip_values(
-        &mut self,
-        core: &Core,
-        node: &Node,
-        secrets: &Keyring,
-        now: Time,
-    ) {
-        let revision = (core.revision(), self.cluster.started);
-        if now >= self.may_publish_at && self.published_revision.replace(revision) != Some(revision)
-        {
+    fn mark_overrides_outdated(&mut self) {
+        self.has_other_overrides = true;
+        self.mark_gossip_values_outdated();
+    }
+
+    /// Publishes the timed overrides again after a step of this node's wall clock.
+    pub(super) fn handle_clock_step(&mut self) {
+        self.overrides.handle_clock_step();
+        self.mark_overrides_outdated();
+    }
+
+    /// When the changed overrides can be published, because a command may wait for that.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        Some(self.may_publish_at).filter(|at| self.has_other_overrides && *at > clock::now())
+    }
+
+    /// Whether the next publication confirms overrides to the other nodes.
+    pub(super) const fn has_unpublished_overrides(&self) -> bool {
+        self.has_other_overrides
+    }
+
+    /// Whether this node's gossip values may have changed, given the core's `revision`. That is true
+    /// once for each change, and at most once per `PUBLISH_INTERVAL`.
+    pub(super) fn take_due_publication(&mut self, revision: u64, now: Time) -> bool {
+        let revision = (revision, self.cluster.started);
+        let is_due = now >= self.may_publish_at
+            && self.published_revision.replace(revision) != Some(revision);
+        if is_due {
             self.may_publish_at = now + PUBLISH_INTERVAL;
-            let mut values = gossip_keys::own_gossip_values(core, node, own_admin_address(node));
-            values.extend(self.override_slots.assign_gossip_keys(core.overrides()));
-            self.gossip.publish(values.into_iter().chain([
-                gossip_keys::secret_ids_gossip_value(&secrets.ids()),
-                gossip_keys::cluster_start_time_gossip_value(self.cluster.started),
-            ]));
         }
+        is_due
+    }
+
+    /// Publishes `values`, the overrides and the ids of the secrets. Gossip sends only the pairs that
+    /// really differ.
+    pub(super) fn publish(
+        &mut self,
+        mut values: BTreeMap<String, String>,
+        overrides: &Overrides,
+        secrets: &Keyring,
+    ) {
+        if std::mem::take(&mut self.has_other_overrides) {
+            values.extend(
+                self.overrides
+                    .changes(overrides, clock::now(), wall_clock_unix_ms()),
+            );
+        }
+        self.gossip.publish(values.into_iter().chain([
+            gossip_keys::secret_ids_gossip_value(&secrets.ids()),
+            gossip_keys::cluster_start_time_gossip_value(self.cluster.started),
+            gossip_keys::passed_on_several_gossip_value(&self.cluster.others.passed_on_several),
+        ]));
     }
 
     /// Reacts to a change of this machine's interfaces or addresses: updates the peer sockets, and
     /// notes whether the node's own address is missing. Fails if a new address shows that the node
     /// has started under the wrong name, so that it has to stop.
     pub(super) fn handle_interface_change(&mut self, node: &Node) -> Result<(), Failure> {
-        let Node {
-            config, identity, ..
-        } = node;
         if let Err(error) = self.peers.follow_interfaces() {
             tracing::warn!("{error}");
         }
-        let is_missing =
-            identity::current_address(config, identity, &ThisHost) != Some(identity.address);
-        self.check_address_at = is_missing.then(|| {
-            self.check_address_at
-                .unwrap_or(clock::now() + ADDRESS_TIMEOUT)
-        });
-        if self.is_name_chosen {
-            return Ok(());
-        }
-        let Some(name) = identity::late_name(config, identity, &ThisHost) else {
-            return Ok(());
-        };
-        let message = format!("this node is `{name}`: its address has arrived after the start");
-        Err(Failure::new(
-            message,
-            "start chinthe again, as systemd does",
-        ))
+        self.own_address.handle_interface_change(node)
     }
 
-    /// Changes the node's own address if the current one has been missing for a while, or if the
-    /// configured one is back. A node without live peers also chooses again when the names in
-    /// `cluster.seeds` resolve to other addresses. Returns the new address, or `None` without a
-    /// change.
+    /// Moves peers and gossip to another address of this node, if it needs one. Returns that address.
     pub(super) fn update_own_address(
         &mut self,
-        core: &Core,
+        members: &Members,
+        roster: &Roster,
         node: &mut Node,
         now: Time,
     ) -> Option<IpAddr> {
-        let is_alone = || {
-            core.members()
-                .iter()
-                .all(|(_, member)| member.state(now) != MemberState::Alive)
-        };
-        let address = if std::mem::take(&mut self.has_other_seeds) && is_alone() {
-            let resolve = |name: &str| addresses_of_seed(core, name);
-            identity::address_for_seeds(&node.config, &node.identity, resolve, &ThisHost)?
-        } else {
-            *self.check_address_at.as_mut().filter(|at| now >= **at)? = now + ADDRESS_TIMEOUT;
-            identity::current_address(&node.config, &node.identity, &ThisHost)?
-        };
-        if address == node.identity.address {
-            self.check_address_at = None;
-            return None;
-        }
+        let address = self.own_address.find_other(members, roster, node, now)?;
         self.peers
             .set_address(address)
             .inspect_err(|error| tracing::warn!("can't use another address: {error}"))
@@ -501,31 +540,28 @@ impl ClusterNetwork {
             to: &address.to_string(),
         }
         .emit();
-        self.check_address_at = None;
+        self.own_address.confirm_change();
         self.gossip
             .set_address(SocketAddr::new(address, peers::PORT));
         Some(address)
     }
 }
 
-/// The addresses from the latest DNS lookup of `host`, a name in `cluster.seeds`. Empty if there
-/// are none.
-fn addresses_of_seed(core: &Core, host: &str) -> Vec<IpAddr> {
-    let mut entries = core.roster().configured_nodes().iter();
-    let seed = entries.find(|named| named.node.is_seed_name(host));
-    seed.map(|named| named.addresses.clone())
-        .unwrap_or_default()
-}
-
 /// Calls `read` with this node's current wall-clock and monotonic time, and with the offset of each
 /// other node's wall clock.
-fn with_member_clocks<T>(core: &Core, read: impl FnOnce(ClusterClocks<'_>) -> T) -> T {
+fn with_member_clocks<T>(members: &Members, read: impl FnOnce(ClusterClocks<'_>) -> T) -> T {
     let wall = wall_clock_unix_ms();
     let now = clock::now();
-    let ahead: BTreeMap<_, _> = core
-        .members()
+    let ahead: BTreeMap<_, _> = members
         .iter()
-        .map(|(id, member)| (id, member_clock_offset_ms(member, wall, now)))
+        .map(|(id, member)| {
+            (
+                id,
+                member
+                    .advertisement()
+                    .clock_offset_ms(wall, now.since(member.advertised_at())),
+            )
+        })
         .collect();
     read(ClusterClocks {
         wall,

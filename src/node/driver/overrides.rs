@@ -2,17 +2,17 @@
 //! a manual setting such as the drain of a backend or node, or the move of a VIP.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use crate::cluster::gossip_keys::wall_clock_unix_ms;
-use crate::observe::describe_faults;
+use crate::cluster::clock_offsets::wall_clock_unix_ms;
+
 use crate::setup::Node;
 use chinthe_config::{Vip, did_you_mean};
 use chinthe_core::{
     AdminState, Core, MemberId, MoveRefusal, Override, OverrideTarget, OverrideValue, Time,
 };
-use chinthe_report::admin::{OverrideRefused, OverrideRequest, OverrideSetting};
-use chinthe_report::status::{describe_shortage, list};
+use chinthe_report::admin::{OverrideRefused, OverrideRequest, OverrideSetting, target_text};
+use chinthe_report::observe::override_entry;
+use chinthe_report::status::{describe_faults, describe_shortage, list};
 use chinthe_wire::{member_id, vip_id};
 
 /// Checks that the names in an operator's override request exist, and returns the backend, VIP or
@@ -48,6 +48,43 @@ pub(super) fn resolve_override_target(
     })
 }
 
+/// Refuses a request if too many overrides would apply, or if its end would also end an override
+/// that has none. `target` is the result of [`resolve_override_target`].
+pub(super) fn check_table_takes(
+    core: &Core,
+    node: &Node,
+    target: &OverrideTarget,
+    request: &OverrideRequest,
+    now: Time,
+) -> Result<(), OverrideRefused> {
+    let values: Vec<_> = request.settings.iter().map(OverrideValue::from).collect();
+    if !core.overrides().has_room_for(target, &values, now) {
+        return Err(OverrideRefused::TooMany);
+    }
+    let mut replaced = (values.iter())
+        .filter(|_| request.duration.is_some() && !request.force)
+        .filter_map(|value| {
+            core.overrides()
+                .open_ended_replaced_by(target, value.kind())
+        });
+    let Some(existing) = replaced.next() else {
+        return Ok(());
+    };
+    let existing = override_entry(existing, core.roster(), &node.identity);
+    Err(OverrideRefused::Harmful {
+        reason: format!(
+            "`{}` has {} without an end, which would end together with the timed override. It was set at {:.0} by {} on `{}`{}",
+            target_text(&existing.target),
+            existing.setting,
+            existing.since,
+            existing.author.as_deref().unwrap_or("an operator"),
+            existing.by,
+            list(": ", existing.reason, ""),
+        ),
+        may_pass: false,
+    })
+}
+
 /// Refuses a request to drain a node if a VIP would not be served without that node and the nodes
 /// that are drained already, or if the ports of a remaining node are not checked yet. Other
 /// requests and forced ones pass.
@@ -80,7 +117,7 @@ pub(super) fn check_drain_keeps_vips_served(
     let spares = core.node_order(now);
     let refuse = |reason, may_pass| Err(OverrideRefused::Harmful { reason, may_pass });
     for vip in core.vips() {
-        let is_served = core.holder(vip.id(), now).is_some()
+        let is_served = core.holders().of(vip.id(), now).is_some()
             || spares.check_served_without(vip.id(), &[]).is_ok();
         if is_served && let Err(shortage) = spares.check_served_without(vip.id(), &without) {
             let drained = list(
@@ -130,10 +167,11 @@ pub(super) fn check_vip_move_can_succeed(
     let Err(refusal) = core.node_order(now).check_move(id, destination) else {
         return Ok(());
     };
+    let observed = core.observe(now);
+    let is_running = observed.cluster.is_running(destination);
+    let candidate = observed.vip(id).and_then(|vip| vip.candidate(destination));
     let reason = match refusal {
-        MoveRefusal::NotEligible if !core.is_node_running(destination, now) => {
-            "it doesn't run".to_owned()
-        }
+        MoveRefusal::NotEligible if !is_running => "it doesn't run".to_owned(),
         MoveRefusal::NotEligible if core.overrides().node_state(name, now) != AdminState::Ready => {
             format!("an operator has drained it; `chinthe ready --node {name}` ends that")
         }
@@ -141,7 +179,7 @@ pub(super) fn check_vip_move_can_succeed(
         MoveRefusal::Unchecked => "its ports are not checked yet".to_owned(),
         MoveRefusal::MoreFaults(first) => {
             let faults = describe_faults(
-                &core.failing_indicators_of_node(id, destination, now),
+                candidate.map_or(&[], |candidate| &candidate.faults),
                 &node.config,
             );
             format!(
@@ -155,15 +193,8 @@ pub(super) fn check_vip_move_can_succeed(
             node_name(first, core, node)
         ),
     };
-    let advertised = if *name == node.identity.name {
-        core.own_vip_advertisement(id, now)
-    } else {
-        core.members()
-            .advertised_vip_entry(destination, id)
-            .copied()
-    };
     let is_starting =
-        core.is_node_running(destination, now) && advertised.is_some_and(|vip| vip.starting);
+        is_running && candidate.is_some_and(|candidate| candidate.advertised.starting);
     Err(OverrideRefused::Harmful {
         reason: format!("`{vip}` can't move to `{name}`: {reason}"),
         may_pass: refusal == MoveRefusal::Unchecked
@@ -193,24 +224,26 @@ fn has_recently_undrained_node(core: &Core, is_relevant: impl Fn(&str) -> bool) 
     })
 }
 
-/// Builds the override for an operator's `setting`, with this node as its author. Its timestamp is
-/// later than those of all overrides in the core. It expires after `duration`, if there is one.
+/// Builds the override for one `setting` of the request of the operator `by`. Its timestamp is later
+/// than those of all overrides in the core.
 pub(super) fn new_override(
     core: &Core,
     node: &Node,
     setting: &OverrideSetting,
-    duration: Option<Duration>,
+    request: &OverrideRequest,
+    by: &str,
     now: Time,
 ) -> Override {
     let wall_clock = wall_clock_unix_ms();
+    let duration = request.duration;
+    let stamp = (core.overrides()).next_stamp(wall_clock, member_id(&node.identity.name));
     Override {
-        value: setting.into(),
-        stamp: core
-            .overrides()
-            .next_stamp(wall_clock, member_id(&node.identity.name)),
         expires_unix_ms: duration
             .map(|duration| wall_clock.saturating_add(duration.as_millis() as u64)),
         expires_at: duration.map(|duration| now + duration),
+        author: by.to_owned(),
+        reason: request.reason.clone().unwrap_or_default(),
+        ..Override::new(setting.into(), stamp)
     }
 }
 
@@ -237,6 +270,18 @@ fn check_target_exists(
             let backends = found.backends.iter().map(|backend| &*backend.name);
             check_name_is_known(&format!("backend of `{service}`"), backend, backends)
         }
+        OverrideTarget::Address {
+            service,
+            backend,
+            address,
+        } => {
+            let of_backend = OverrideTarget::Backend {
+                service: service.clone(),
+                backend: backend.clone(),
+            };
+            check_target_exists(core, node, &of_backend)?;
+            check_address_exists(core, service, backend, *address)
+        }
         OverrideTarget::Everywhere { backend } => {
             let backends = services.iter().flat_map(|service| &service.backends);
             check_name_is_known("backend", backend, backends.map(|backend| &*backend.name))
@@ -248,6 +293,41 @@ fn check_target_exists(
             check_name_is_known("node", node, core.roster().names().chain([&*identity.name]))
         }
     }
+}
+
+/// An address that has left its name is accepted, because its connections can continue.
+fn check_address_exists(
+    core: &Core,
+    service: &str,
+    name: &str,
+    address: std::net::SocketAddr,
+) -> Result<(), OverrideRefused> {
+    let backends = core
+        .services()
+        .get(chinthe_wire::service_id(service))
+        .map(chinthe_core::Service::backends);
+    let backend = backends
+        .into_iter()
+        .flatten()
+        .find(|backend| backend.name() == name);
+    let Some(backend) = backend.filter(|backend| backend.has_dns_name()) else {
+        return Err(OverrideRefused::UnknownTarget(format!(
+            "`{service}/{name}` has no DNS name, so leave the address out"
+        )));
+    };
+    let present = backend
+        .endpoints()
+        .iter()
+        .filter_map(chinthe_core::Endpoint::address);
+    let known: Vec<String> = present
+        .chain(backend.absent_addresses())
+        .map(|known| known.to_string())
+        .collect();
+    check_name_is_known(
+        &format!("address of `{service}/{name}`"),
+        &address.to_string(),
+        known.iter().map(String::as_str),
+    )
 }
 
 fn check_node_can_hold_vips(core: &Core, node: &Node, holder: &str) -> Result<(), OverrideRefused> {
@@ -302,13 +382,22 @@ mod tests {
             target,
             settings,
             duration: None,
+            reason: None,
         };
         let target = resolve_override_target(&core, &node, &request)
             .map_err(|refusal| refusal.to_string())?;
-        let entry = new_override(&core, &node, &request.settings[0], None, Time::ZERO);
-        core.handle(chinthe_core::Input::Override { target, entry }, Time::ZERO);
-        Ok(crate::observe::snapshot::list_overrides(
+        let entry = new_override(
             &core,
+            &node,
+            &request.settings[0],
+            &request,
+            "alice",
+            Time::ZERO,
+        );
+        core.handle(chinthe_core::Input::Command { target, entry }, Time::ZERO);
+        Ok(chinthe_report::observe::list_overrides(
+            core.overrides(),
+            core.roster(),
             &node.identity,
             Time::ZERO,
         ))

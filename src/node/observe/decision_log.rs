@@ -8,8 +8,13 @@ use std::time::Duration;
 
 use tracing::{Level, debug, enabled, trace};
 
+use chinthe_core::GuardInput;
+use chinthe_core::PeerInput;
+use chinthe_core::VipInput;
 use chinthe_core::guard::VipOrder;
-use chinthe_core::{Advertisement, Core, Input, MemberId, Message, Output, Time, VipId, VipState};
+use chinthe_core::{
+    Advertisement, Input, MemberId, Message, Output, Roster, Time, VipId, VipState, Vips,
+};
 use chinthe_privileged::clock;
 use chinthe_report::status::Status;
 
@@ -31,66 +36,65 @@ impl DecisionLog {
         enabled!(Level::DEBUG)
     }
 
-    pub(crate) fn log_input(&mut self, input: &Input, core: &Core) {
+    pub(crate) fn log_input(&mut self, input: &Input, names: Names<'_>) {
         // These lists have the addresses of clients.
         let is_private = matches!(
             input,
-            Input::ConnectionsListed(_)
-                | Input::Received {
+            Input::Guard(GuardInput::ConnectionsListed(_))
+                | Input::Peer(PeerInput::Received {
                     message: Message::Connections(_),
                     ..
-                }
+                })
         );
         if !Self::is_enabled() || is_private {
             return;
         }
         trace!(?input, "input of the core");
         match input {
-            Input::Received { from, message, .. } => self.log_message(message, "from", *from, core),
-            Input::GuardResigned { of, resignation } => {
+            Input::Peer(PeerInput::Received { from, message, .. }) => {
+                self.log_message(message, "from", *from, names);
+            }
+            Input::Peer(PeerInput::GuardResigned { of, resignation }) => {
                 debug!(
-                    vip = vip_name(core, resignation.vip),
-                    node = node_name(core, *of),
+                    vip = names.of_vip(resignation.vip),
+                    node = names.of_node(*of),
                     "the guard of a node has resigned for its daemon"
                 );
             }
-            Input::AddressProbed {
-                vip, competitors, ..
-            } => self.log_if_changed(
+            Input::Vip(vip, VipInput::AddressProbed { competitors, .. }) => self.log_if_changed(
                 &format!(
                     "the guard has probed the address of `{}`",
-                    vip_name(core, *vip)
+                    names.of_vip(*vip)
                 ),
                 &format!("{} other machines probe it, too", competitors.len()),
             ),
-            Input::AddressAnswered { vip, mac, by_ip } => {
+            Input::Vip(vip, VipInput::AddressAnswered { mac, by_ip }) => {
                 debug!(
-                    vip = vip_name(core, *vip),
+                    vip = names.of_vip(*vip),
                     mac = mac.to_string(),
                     answers_ping = by_ip,
                     "another machine answers for the address"
                 );
             }
-            Input::HoldLost { vip, cause } => debug!(
-                vip = vip_name(core, *vip),
+            Input::Vip(vip, VipInput::HoldLost { cause }) => debug!(
+                vip = names.of_vip(*vip),
                 cause = cause.as_str(),
                 "the guard has lost the address"
             ),
-            Input::Link { vip, state, .. } => {
-                debug!(vip = vip_name(core, *vip), ?state, "the link has changed");
+            Input::Vip(vip, VipInput::Link { state, .. }) => {
+                debug!(vip = names.of_vip(*vip), ?state, "the link has changed");
             }
-            Input::Gateway {
+            Input::Vip(
                 vip,
-                answers: Some(answers),
-            } => debug!(
-                vip = vip_name(core, *vip),
-                answers, "the gateway was checked"
-            ),
+                VipInput::Gateway {
+                    answers: Some(answers),
+                },
+            ) => debug!(vip = names.of_vip(*vip), answers, "the gateway was checked"),
             _ => {}
         }
     }
 
-    pub(crate) fn log_output(&mut self, output: &Output, core: &Core) {
+    pub(crate) fn log_output(&mut self, output: &Output, names: Names<'_>) {
         let is_private = matches!(
             output,
             Output::ResetClients(_)
@@ -104,10 +108,10 @@ impl DecisionLog {
         }
         trace!(?output, "output of the core");
         match output {
-            Output::Advertise(advertisement) => self.log_advertisement(advertisement, core),
-            Output::Send { to, message } => self.log_message(message, "to", *to, core),
-            Output::Order(vip, order) => self.log_guard_order(vip_name(core, *vip), order),
-            Output::RosterChanged => self.log_roster(core),
+            Output::Advertise(advertisement) => self.log_advertisement(advertisement, names),
+            Output::Send { to, message } => self.log_message(message, "to", *to, names),
+            Output::Order(vip, order) => self.log_guard_order(names.of_vip(*vip), order),
+            Output::RosterChanged => self.log_roster(names),
             _ => {}
         }
     }
@@ -140,17 +144,23 @@ impl DecisionLog {
 
     /// Logs a message that this node has exchanged with the node `other`, unless it repeats the
     /// last one. `direction` is `from` for a received message and `to` for a sent one.
-    fn log_message(&mut self, message: &Message, direction: &str, other: MemberId, core: &Core) {
-        let node = node_name(core, other);
+    fn log_message(
+        &mut self,
+        message: &Message,
+        direction: &str,
+        other: MemberId,
+        names: Names<'_>,
+    ) {
+        let node = names.of_node(other);
         let (kind, text) = match message {
             Message::Advertisement(advertisement) => {
-                return self.log_advertisement(advertisement, core);
+                return self.log_advertisement(advertisement, names);
             }
             Message::Query => ("query", "an advertisement is overdue".to_owned()),
             Message::Resignation(resignation) => {
-                let name = |id| core.roster().get(id).map_or("this node", |node| &node.name);
+                let name = |id| names.roster.get(id).map_or("this node", |node| &node.name);
                 let successor = resignation.successor.map_or("none", name);
-                let vip = vip_name(core, resignation.vip);
+                let vip = names.of_vip(resignation.vip);
                 (
                     "resignation",
                     format!("`{vip}`, term {}, successor {successor}", resignation.term),
@@ -175,9 +185,9 @@ impl DecisionLog {
         self.log_if_changed(&format!("{kind} {direction} `{node}`"), &text);
     }
 
-    fn log_advertisement(&mut self, advertisement: &Advertisement, core: &Core) {
+    fn log_advertisement(&mut self, advertisement: &Advertisement, names: Names<'_>) {
         for vip in &advertisement.vips {
-            let Some(known) = core.vip(vip.vip) else {
+            let Some(known) = names.vips.get(vip.vip) else {
                 continue;
             };
             let role = match (vip.state, vip.ineligibility) {
@@ -186,7 +196,10 @@ impl DecisionLog {
                 _ if vip.claims => "claims it".to_owned(),
                 _ => "is a backup".to_owned(),
             };
-            let faults = vip.fitness.faults.saturating_add(vip.fitness.hidden_faults);
+            let faults = vip
+                .fitness
+                .faults
+                .saturating_add(vip.fitness.faults_from_marks);
             self.log_if_changed(
                 &format!("`{}` advertises `{}`", advertisement.name, known.name()),
                 &format!(
@@ -238,8 +251,8 @@ impl DecisionLog {
         );
     }
 
-    fn log_roster(&mut self, core: &Core) {
-        let nodes = core.roster().nodes().map(|(_, node)| {
+    fn log_roster(&mut self, names: Names<'_>) {
+        let nodes = names.roster.nodes().map(|(_, node)| {
             let state = match (node.is_dead(), node.has_stopped()) {
                 (true, _) => "is dead",
                 (false, true) => "has stopped",
@@ -248,7 +261,7 @@ impl DecisionLog {
             format!("`{}` {state}", node.name)
         });
         let nodes = nodes.collect::<Vec<_>>().join(", ");
-        let missing = core.roster().unseen_configured_nodes().count();
+        let missing = names.roster.unseen_configured_nodes().count();
         self.log_if_changed(
             "roster",
             &format!("[{nodes}], and {missing} nodes of the file were never heard"),
@@ -274,11 +287,19 @@ impl DecisionLog {
     }
 }
 
-fn vip_name(core: &Core, id: VipId) -> &str {
-    core.vip(id).map_or("unknown", |vip| vip.name())
+/// Where the lines get the names of VIPs and nodes from.
+#[derive(Clone, Copy)]
+pub(crate) struct Names<'a> {
+    pub(crate) vips: &'a Vips,
+    pub(crate) roster: &'a Roster,
 }
 
-/// The name of another node in the roster (the list of known nodes), or `unknown`.
-fn node_name(core: &Core, id: MemberId) -> &str {
-    core.roster().get(id).map_or("unknown", |node| &node.name)
+impl<'a> Names<'a> {
+    fn of_vip(self, id: VipId) -> &'a str {
+        self.vips.get(id).map_or("unknown", |vip| vip.name())
+    }
+
+    fn of_node(self, id: MemberId) -> &'a str {
+        self.roster.get(id).map_or("unknown", |node| &node.name)
+    }
 }

@@ -16,10 +16,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::observe::snapshot::member_name;
 use chinthe_config::{Config, Identity};
-use chinthe_core::{Core, MemberId, MemberState, Time, Transition, VipId, VipInstance, VipState};
+use chinthe_core::{
+    Holders, MemberId, MemberState, Roster, Time, Transition, VipId, VipInstance, VipState,
+};
 use chinthe_proxy::{ConnectWatch, Proxy};
+use chinthe_report::status::member_name;
 use chinthe_report::telemetry::{Event, FailoverTrace, Metrics, Takeover, Tracing};
 use chinthe_wire::member_id;
 
@@ -43,7 +45,7 @@ pub(crate) struct FailoverReporter {
     tracing: Option<Tracing>,
     /// Measures the proxy's connects to backends after this node's latest takeover.
     connects: Option<ConnectsAfterTakeover>,
-    /// The core's counter of decisions, [`Core::vip_decision_count`], when this report last looked for
+    /// The core's counter of decisions, [`Vips::decision_count`](chinthe_core::Vips::decision_count), when this report last looked for
     /// new holders. While the counter is unchanged, no VIP has moved.
     reported_decisions: u64,
 }
@@ -255,10 +257,12 @@ impl FailoverReporter {
 
     /// Reports this node's takeover of a VIP to the log, the metrics and the traces. Call this when
     /// the guard process has sent the first gratuitous ARP or neighbour advertisement for it.
+    /// `connections_of` describes the connections of a node, if it has died.
     pub(crate) fn report_completed_takeover(
         &mut self,
         vip: VipId,
-        core: &Core,
+        connections_of: impl FnOnce(MemberId) -> Option<String>,
+        roster: &Roster,
         metrics: &Metrics,
         proxy: &Proxy,
         now: Time,
@@ -290,9 +294,18 @@ impl FailoverReporter {
             watch,
         });
         let trace_id = &trace.trace.to_string();
-        Event::of_takeover(&history.name, &transition, phases, announce, trace_id).emit();
+        let lost = old_holder.and_then(connections_of);
+        Event::of_takeover(
+            &history.name,
+            &transition,
+            phases,
+            announce,
+            trace_id,
+            lost.as_deref(),
+        )
+        .emit();
         if let Some(tracing) = &self.tracing {
-            let from = old_holder.map(|id| member_name(core, &self.node, id));
+            let from = old_holder.map(|id| member_name(roster, &self.node, id));
             let takeover = Takeover {
                 cluster_started: self.cluster_started,
                 vip: &history.name,
@@ -312,28 +325,37 @@ impl FailoverReporter {
 
     /// Logs each VIP whose holder, or whose priority on this node, has changed since the last call.
     /// Returns whether any VIP has moved to another node.
-    pub(crate) fn report_moves_and_priorities(&mut self, core: &Core, now: Time) -> bool {
-        if std::mem::replace(&mut self.reported_decisions, core.vip_decision_count())
-            == core.vip_decision_count()
+    pub(crate) fn report_changes(
+        &mut self,
+        holders: Holders<'_>,
+        roster: &Roster,
+        now: Time,
+    ) -> bool {
+        if std::mem::replace(&mut self.reported_decisions, holders.vips.decision_count())
+            == holders.vips.decision_count()
         {
             return false;
         }
         let me = member_id(&self.node.name);
         let mut has_moved = false;
-        for vip in core.vips() {
+        for vip in holders.vips {
             let Some(history) = self.vips.get_mut(&vip.id()) else {
                 continue;
             };
             history.report_priority_change(vip);
-            let holder = core.holder(vip.id(), now);
+            let holder = holders.of(vip.id(), now);
             let Some((moved, holder)) = history.update_holder(holder, now).zip(holder) else {
                 continue;
             };
             has_moved = true;
-            let name = |id| member_name(core, &self.node, id);
-            let from = moved.old_holder.map(name);
+            // The first holder that a node learns of has not got the VIP from another one.
+            let Some(old_holder) = moved.old_holder else {
+                continue;
+            };
+            let name = |id| member_name(roster, &self.node, id);
+            let from = &name(old_holder);
             let to = name(holder);
-            let (vip, term, from) = (vip.name(), vip.term(), from.as_deref());
+            let (vip, term) = (vip.name(), vip.term());
             let trace_id = &FailoverTrace::of(&self.cluster, self.cluster_started, vip, term)
                 .trace
                 .to_string();
@@ -345,11 +367,11 @@ impl FailoverReporter {
                 trace_id,
             }
             .emit();
-            if let (Some(old_holder), Some(tracing)) = (moved.old_holder, &self.tracing)
+            if let Some(tracing) = &self.tracing
                 && holder != me
                 && old_holder != me
             {
-                let since = match core.members().get(old_holder) {
+                let since = match holders.members.get(old_holder) {
                     Some(member) if member.state(now) > MemberState::Alive => member.last_seen_at(),
                     Some(_) | None => moved.vacant_since.unwrap_or(now),
                 };
@@ -358,7 +380,7 @@ impl FailoverReporter {
                         cluster_started: self.cluster_started,
                         vip,
                         term,
-                        from,
+                        from: Some(from),
                         to: Some(&to),
                     },
                     now.since(since),
@@ -457,7 +479,7 @@ mod tests {
         let (config, node, core, now) = example::holder();
         let metrics = Metrics::new(&config, "");
         let proxy = Proxy::start(
-            Plan::new(&[]),
+            Plan::default(),
             Vec::new(),
             0,
             config.proxy.clone(),
@@ -492,7 +514,7 @@ mod tests {
                 .get_sample_count()
         };
         assert_eq!(completed(), 0);
-        report.report_completed_takeover(vip.id(), &core, &metrics, &proxy, now);
+        report.report_completed_takeover(vip.id(), |_| None, core.roster(), &metrics, &proxy, now);
         assert_eq!(completed(), 1);
     }
 

@@ -12,18 +12,16 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::decision_log::DecisionLog;
-use super::problem_watch::ProblemWatch;
-use super::problems;
-use super::publisher::SnapshotReceiver;
-use super::snapshot::Snapshot;
-use super::traffic::TrafficWatch;
-use crate::cluster::connections::OwnConnectionCounts;
+use super::publisher::{Published, SnapshotReceiver};
+use crate::cluster::connections::{self, OwnConnectionCounts};
 use crate::cluster::gossip_keys;
-use chinthe_core::{Core, Verdict};
+use chinthe_core::{Observation, Time, Verdict};
 use chinthe_privileged::clock;
 use chinthe_proxy::{Counters, Proxy};
+use chinthe_report::observe::{self, ProblemWatch};
 use chinthe_report::status::{
-    BackendName, Problem, ProblemKind, ProblemText, Status, Subject, Summary,
+    self, BackendName, Problem, ProblemKind, ProblemText, Snapshot, Status, Subject, Summary,
+    TrafficWatch,
 };
 use chinthe_report::telemetry::Event;
 use chinthe_wire::backend_id;
@@ -48,7 +46,12 @@ struct ProblemHistory {
     /// The node has run long enough to judge the cluster's health. Until then the status reports
     /// that the node is starting.
     knows_cluster: bool,
+    /// The programs that miss the VIPs of this holder, and when the processes are searched again.
+    programs: (Vec<String>, Time),
 }
+
+/// Reading the names of all processes takes milliseconds.
+const PROGRAMS_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
 
 impl StatusObserver {
     pub(crate) fn new(snapshots: SnapshotReceiver, proxy: Weak<Proxy>) -> Self {
@@ -61,7 +64,7 @@ impl StatusObserver {
 
     /// The latest snapshot of the control loop's state. `None` only before the admin server accepts
     /// clients.
-    pub(crate) fn latest_snapshot(&self) -> Option<Arc<Snapshot>> {
+    pub(crate) fn latest_snapshot(&self) -> Option<Arc<Published>> {
         self.snapshots.borrow().clone()
     }
 
@@ -72,15 +75,18 @@ impl StatusObserver {
             .unwrap_or_default()
     }
 
-    pub(crate) fn build_status(&self, snapshot: &Snapshot) -> Status {
+    pub(crate) fn build_status(&self, published: &Published) -> Status {
         let counters = self.proxy_counters();
-        let own = self.update_own_problems(snapshot, &counters);
-        snapshot.build_status(&counters, &own, clock::now())
+        let own = self.update_own_problems(&published.snapshot, &counters);
+        status_of(published, &counters, &own, clock::now())
     }
 
     pub(crate) fn build_summary(&self, snapshot: &Snapshot) -> Summary {
         let own = self.update_own_problems(snapshot, &self.proxy_counters());
-        snapshot.build_summary(snapshot.all_problems(&own, clock::now()))
+        observe::build_summary(
+            snapshot,
+            observe::all_problems(snapshot, &own, clock::now()),
+        )
     }
 
     /// Searches the snapshot for the problems that this node sees itself, and updates their
@@ -91,20 +97,24 @@ impl StatusObserver {
         history
             .traffic
             .reset_stale_unanswered_counts(&snapshot.core, &snapshot.node.config);
-        history.knows_cluster =
-            history.knows_cluster || problems::can_judge_cluster_health(snapshot);
+        history.knows_cluster = history.knows_cluster || status::can_judge_cluster_health(snapshot);
         let mut found = Vec::new();
         if !history.knows_cluster {
             found.push(Problem::NodeStarting {});
         }
-        found.extend(problems::find_problems(
-            snapshot,
-            &history.traffic,
-            counters,
-        ));
-        history
-            .problems
-            .update_and_return_persistent(found, snapshot.now)
+        found.extend(status::find_problems(snapshot, &history.traffic, counters));
+        let core = &snapshot.core;
+        if core.vips.iter().any(|vip| vip.holder == Some(core.node.id)) {
+            if snapshot.now >= history.programs.1 {
+                history.programs = (
+                    chinthe_health::find_programs_awaiting_quiet_addresses(),
+                    snapshot.now + PROGRAMS_INTERVAL,
+                );
+            }
+            let programs = history.programs.0.iter().cloned();
+            found.extend(programs.map(|program| Problem::ProgramMissesAddresses { program }));
+        }
+        history.problems.lasting(found, snapshot.now)
     }
 
     /// Runs until the control loop ends: searches each new snapshot for problems, logs them, and
@@ -122,14 +132,17 @@ impl StatusObserver {
         let mut decisions = DecisionLog::default();
         let mut published = Vec::new();
         while snapshots.changed().await.is_ok() {
-            if let Some(snapshot) = self.latest_snapshot() {
+            if let Some(latest) = self.latest_snapshot() {
+                let snapshot = &latest.snapshot;
                 let counters = self.proxy_counters();
-                let own = self.update_own_problems(&snapshot, &counters);
-                summaries.send_replace(
-                    snapshot.build_summary(snapshot.all_problems(&own, snapshot.now)),
-                );
+                let own = self.update_own_problems(snapshot, &counters);
+                summaries.send_replace(observe::build_summary(
+                    snapshot,
+                    observe::all_problems(snapshot, &own, snapshot.now),
+                ));
                 if DecisionLog::is_enabled() {
-                    decisions.log_candidate_ranking(&snapshot.build_status(
+                    decisions.log_candidate_ranking(&status_of(
+                        &latest,
                         &counters,
                         &own,
                         snapshot.now,
@@ -142,6 +155,7 @@ impl StatusObserver {
                 let values: Vec<_> = gossip_keys::problem_gossip_values(&own)
                     .chain(connections.gossip_values(
                         &counters,
+                        &snapshot.node.config.services,
                         &snapshot.local_connections,
                         snapshot.now,
                     ))
@@ -154,6 +168,14 @@ impl StatusObserver {
             tokio::time::sleep(SEARCH_PAUSE).await;
         }
     }
+}
+
+fn status_of(published: &Published, counters: &Counters, own: &[Problem], now: Time) -> Status {
+    let Published {
+        snapshot, gossip, ..
+    } = published;
+    let others = connections::of_running_members(gossip, &snapshot.core.cluster);
+    observe::build_status(snapshot, counters, &others, own, now)
 }
 
 /// The message text of each logged problem, by the problem's kind and subject (such as a VIP or a
@@ -210,7 +232,7 @@ type BackendAddresses = BTreeSet<(BackendName, SocketAddr)>;
 /// Returns those that are down now.
 fn emit_backend_address_events(
     problems: &[Problem],
-    core: &Core,
+    core: &Observation,
     mut before: BackendAddresses,
 ) -> BackendAddresses {
     let mut down = BackendAddresses::new();
@@ -237,12 +259,13 @@ fn emit_backend_address_events(
     }
     // The problem also ends if the name loses the address, or the whole backend is down or drained.
     for (name, address) in before {
-        let found = core.backend(backend_id(&name.service, &name.backend));
-        let mut endpoints = found
-            .into_iter()
-            .flat_map(|(_, backend)| backend.endpoints());
-        match endpoints.find(|endpoint| endpoint.address() == Some(address)) {
-            Some(endpoint) if endpoint.verdict() == Verdict::Up => Event::BackendAddressUp {
+        let id = backend_id(&name.service, &name.backend);
+        let backends = core.services.iter().flat_map(|service| &service.backends);
+        let mut endpoints = backends
+            .filter(|backend| backend.id == id)
+            .flat_map(|backend| &backend.endpoints);
+        match endpoints.find(|endpoint| endpoint.address == Some(address)) {
+            Some(endpoint) if endpoint.verdict == Verdict::Up => Event::BackendAddressUp {
                 service: &name.service,
                 backend: &name.backend,
                 address: &address.to_string(),

@@ -7,23 +7,36 @@ use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 
-use crate::observe::snapshot::Snapshot;
-use chinthe_core::{Core, Incarnation, MemberId, MemberState, Time};
+use chinthe_core::{
+    Incarnation, Member, MemberId, MemberState, Members, NodeObservation, Roster, Time,
+};
+use chinthe_peers::gossip::Directory;
+use chinthe_report::status::Snapshot;
 use chinthe_report::telemetry::{Event, Metrics};
 
 /// A new snapshot is published at least this often, even without a request. So an old snapshot
 /// shows that the control loop hangs, and problems reach the log on their own.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
+/// What the control loop passes to the other threads. It shares the configuration, the backends and
+/// the gossip with the loop, so making it takes little time.
+pub(crate) struct Published {
+    pub(crate) snapshot: Snapshot,
+    /// The metrics that belong to the snapshot's configuration. A reload creates new ones.
+    pub(crate) metrics: Arc<Metrics>,
+    /// The other members' values, which have their connection counts.
+    pub(crate) gossip: Arc<Directory>,
+}
+
 /// The channel on which other threads receive the control loop's latest snapshot. Its value is
 /// `None` before the first one.
-pub(crate) type SnapshotReceiver = watch::Receiver<Option<Arc<Snapshot>>>;
+pub(crate) type SnapshotReceiver = watch::Receiver<Option<Arc<Published>>>;
 
 /// Publishes snapshots of the control loop's state for the status. It also logs when members join,
 /// die or leave, and when this node becomes ready.
 #[derive(Default)]
 pub(crate) struct StatusPublisher {
-    snapshots: watch::Sender<Option<Arc<Snapshot>>>,
+    snapshots: watch::Sender<Option<Arc<Published>>>,
     published_at: Time,
     /// `Some` if a snapshot is due at once, with the reply channels of the admin requests that wait
     /// for it.
@@ -41,8 +54,8 @@ impl StatusPublisher {
 
     /// After an upgrade, records the members as already logged, so that they don't appear to join
     /// again.
-    pub(crate) fn mark_members_as_already_logged(&mut self, core: &Core, now: Time) {
-        let members = core.members().iter();
+    pub(crate) fn mark_members_as_already_logged(&mut self, members: &Members, now: Time) {
+        let members = members.iter();
         self.members
             .extend(members.map(|(id, member)| (id, (member.state(now), member.incarnation()))));
     }
@@ -62,9 +75,9 @@ impl StatusPublisher {
         self.requests.is_some() || self.is_snapshot_overdue(now)
     }
 
-    pub(crate) fn publish(&mut self, snapshot: Snapshot) {
-        self.published_at = snapshot.now;
-        self.snapshots.send_replace(Some(Arc::new(snapshot)));
+    pub(crate) fn publish(&mut self, published: Published) {
+        self.published_at = published.snapshot.now;
+        self.snapshots.send_replace(Some(Arc::new(published)));
         for answer in self.requests.take().into_iter().flatten() {
             // The send fails only if the admin client has disconnected.
             let _ = answer.send(());
@@ -73,8 +86,8 @@ impl StatusPublisher {
 
     /// Logs when the node becomes ready or not ready. A stopping node doesn't log "not ready",
     /// because it has logged the stop.
-    pub(crate) fn report_readiness(&mut self, core: &Core, node: &str, is_stopping: bool) {
-        let is_ready = core.is_ready() && !core.is_in_voting_delay_after_start();
+    pub(crate) fn report_readiness(&mut self, own: NodeObservation, node: &str, is_stopping: bool) {
+        let is_ready = own.is_ready && !own.is_in_voting_delay;
         if std::mem::replace(&mut self.was_ready, is_ready) == is_ready {
             return;
         }
@@ -86,10 +99,17 @@ impl StatusPublisher {
         }
     }
 
-    pub(crate) fn report_member_changes(&mut self, core: &Core, metrics: &Metrics, now: Time) {
+    pub(crate) fn report_member_changes(
+        &mut self,
+        members: &Members,
+        roster: &Roster,
+        metrics: &Metrics,
+        started_at: Time,
+        now: Time,
+    ) {
         self.members
-            .retain(|id, _| core.members().get(*id).is_some() || core.roster().get(*id).is_some());
-        for (id, member) in core.members().iter() {
+            .retain(|id, _| members.get(*id).is_some() || roster.get(*id).is_some());
+        for (id, member) in members.iter() {
             let name = member.name();
             let state = member.state(now);
             let (before, incarnation) = self
@@ -106,6 +126,7 @@ impl StatusPublisher {
             self.requests.get_or_insert_default();
             let address = &member.address().to_string();
             let event = match (before, state) {
+                (None, _) if has_run_longer(member, now.since(started_at)) => continue,
                 (None, _) => Event::MemberJoined {
                     member: name,
                     address,
@@ -132,4 +153,12 @@ impl StatusPublisher {
             event.emit();
         }
     }
+}
+
+/// Whether a member has run for longer than `own_uptime`, by the number of its advertisements. Then
+/// this node has joined it, and not the other way round.
+fn has_run_longer(member: &Member, own_uptime: Duration) -> bool {
+    let advertisement = member.advertisement();
+    let count = u32::try_from(advertisement.sequence).unwrap_or(u32::MAX);
+    advertisement.interval.saturating_mul(count) > own_uptime
 }

@@ -14,7 +14,7 @@ use sd_notify::NotifyState;
 use tokio::sync::watch;
 
 use chinthe_core::Time;
-use chinthe_report::status::{ProblemKind, Summary, text};
+use chinthe_report::status::{ProblemKind, Summary, systemd_line};
 
 /// How often the control loop signals the `systemd` thread. The status line follows a change within
 /// this time.
@@ -91,7 +91,7 @@ fn run_notify_thread(ticks: &Receiver<bool>, summaries: &watch::Receiver<Summary
             ("starting".into(), &[NotifyState::Watchdog])
         } else {
             (
-                text::role(&status),
+                systemd_line(&status),
                 &[NotifyState::Ready, NotifyState::Watchdog],
             )
         };

@@ -119,6 +119,7 @@ fn write_records_until_closed(
         lines.flush();
         let connections = missing.swap(0, Ordering::Relaxed);
         if connections > 0 {
+            lines.count_dropped(connections);
             tracing::warn!(
                 connections,
                 "connections are missing in the log: they ended faster than it is written"
@@ -141,7 +142,7 @@ fn log_line_fields<'a>(
             "address",
             record.served.map(|served| Field::Address(served.address)),
         ),
-        ("wait_ms", record.served.map(|served| time(served.waited))),
+        ("wait_ms", waiting_time(record).map(time)),
         (
             "connect_ms",
             record.served.map(|served| time(served.connected_after)),
@@ -154,18 +155,18 @@ fn log_line_fields<'a>(
     ]
 }
 
+/// How long a client has waited for its backend, or in vain for a place at a full one.
+fn waiting_time(record: &ConnectionRecord) -> Option<Duration> {
+    let is_turned_away = record.end == CloseReason::Rejected(Rejection::BackendFull);
+    let waited = record.served.map(|served| served.waited);
+    waited.or(is_turned_away.then_some(record.duration))
+}
+
 /// The name of the backend that served a connection. Falls back to its address if a reload has
 /// added the backend after the client was accepted.
 fn backend_name(record: &ConnectionRecord, served: &Served) -> String {
-    let backend = record
-        .service
-        .backends
-        .iter()
-        .find(|backend| backend.id == served.backend);
-    backend.map_or_else(
-        || served.address.to_string(),
-        |backend| backend.name.clone(),
-    )
+    let name = record.service.backends.get(&served.backend);
+    name.cloned().unwrap_or_else(|| served.address.to_string())
 }
 
 /// A line in the format of `HAProxy`'s `option tcplog`. Its timestamp is when the client was
@@ -181,9 +182,9 @@ fn format_tcplog_line(record: &ConnectionRecord, backend: Option<&str>, now: Tim
         .unwrap_or(now)
         .strftime("%d/%b/%Y:%H:%M:%S%.3f");
     let backend = backend.unwrap_or("<NOSRV>");
-    let [waited, connected] = record.served.map_or([-1, -1], |served| {
-        [served.waited, served.connected_after].map(|time| time.as_millis() as i64)
-    });
+    let connected = record.served.map(|served| served.connected_after);
+    let [waited, connected] = [waiting_time(record), connected]
+        .map(|time| time.map_or(-1, |time| time.as_millis() as i64));
     format!(
         "{client} [{accepted}] {service} {service}/{backend} {waited}/{connected}/{total} {bytes} {end} \
          {node}/{open}/{open}/{at_backend}/{retries} 0/0",
@@ -214,9 +215,13 @@ fn haproxy_termination_state(record: &ConnectionRecord) -> &'static str {
         CloseReason::Cut => "KC",
         CloseReason::Rejected(Rejection::ClientGone) => "CC",
         CloseReason::Rejected(Rejection::NoBackend) => "SC",
+        CloseReason::Rejected(Rejection::BackendFull) => "sQ",
         CloseReason::Rejected(Rejection::Resources) => "RC",
         CloseReason::Rejected(
-            Rejection::SourceLimit | Rejection::NotAllowed | Rejection::ProxyHeader,
+            Rejection::SourceLimit
+            | Rejection::NotAllowed
+            | Rejection::ProxyHeader
+            | Rejection::ServerName,
         ) => "PR",
     }
 }
@@ -232,7 +237,7 @@ mod tests {
                     log = 'tcplog'\nbackend = [{ name = 'web1', address = '10.0.0.3:80' }]";
         let (config, _) = config::parse(text, "test").expect("it is valid");
         ConnectionRecord {
-            service: Arc::new(config.services[0].clone()),
+            service: Arc::new((&config.services[0]).into()),
             client: Some("192.0.2.7:50123".parse().expect("an address")),
             served: Some(Served {
                 backend: chinthe_wire::backend_id("web", "web1"),
@@ -302,5 +307,18 @@ mod tests {
             ),
             (2, 1)
         );
+    }
+
+    #[test]
+    fn the_line_of_a_client_that_found_the_backends_full_has_its_time_in_the_queue() {
+        let record = ConnectionRecord {
+            served: None,
+            duration: Duration::from_secs(5),
+            bytes: Bytes::default(),
+            end: CloseReason::Rejected(Rejection::BackendFull),
+            ..record()
+        };
+        let line = format_tcplog_line(&record, None, Timestamp::UNIX_EPOCH);
+        assert!(line.contains(" web/<NOSRV> 5000/-1/5000 0 sQ "), "{line}");
     }
 }

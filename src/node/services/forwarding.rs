@@ -9,12 +9,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
-use crate::setup::is_held_here;
 use crate::upgrade::{HandoverSockets, SocketPurpose};
 use chinthe_config::identity::{Host, ThisHost};
-use chinthe_config::{Config, Failure, Service};
+use chinthe_config::{Config, Failure, Node, Service};
+use chinthe_core::NodeInput;
 use chinthe_core::forwarder_watchdog::ForwarderWatchdog;
-use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
+use chinthe_core::{
+    self as core, BackendId, Endpoint, Input, Members, ServiceId, Time, Transfers, Vips,
+    timing::Timing,
+};
 use chinthe_privileged::forwarding::{
     Admission, BackendConnectionCount, DesiredState, DroppingChain, ForwardFirewall, Forwarder,
     ForwarderReport, ForwarderState, ForwardingObstacle, Frontend, Order,
@@ -143,9 +146,14 @@ impl KernelForwarding {
 
     /// Recomputes what the kernel should forward, after a change of the configuration or of the
     /// backends.
-    pub(crate) fn recompute_desired_state(&mut self, core: &Core, config: &Config, node: &str) {
+    pub(crate) fn recompute_desired_state(
+        &mut self,
+        backends: &core::Services,
+        config: &Config,
+        node: &str,
+    ) {
         let mut retired = std::mem::take(&mut self.desired.frontends);
-        self.add_frontends(core, config, node);
+        self.add_frontends(backends, config, node);
         self.configured = self.desired.frontends.len();
         let configured: BTreeSet<_> = self
             .desired
@@ -163,14 +171,14 @@ impl KernelForwarding {
             }));
     }
 
-    fn add_frontends(&mut self, core: &Core, config: &Config, node: &str) {
+    fn add_frontends(&mut self, backends: &core::Services, config: &Config, node: &str) {
         let services: Vec<&Service> = config.forwarded_services().collect();
         self.on_nodes.clear();
         let obstructed = std::mem::take(&mut self.obstructions);
         if services.is_empty() {
             return;
         }
-        let pools = core.pools();
+        let pools = backends.pools();
         let nowhere = Pool::default();
         let was_local = std::mem::take(&mut self.is_local);
         let mut of_nodes = self.nodes.clone();
@@ -187,7 +195,7 @@ impl KernelForwarding {
             let id = service.id;
             let pool = pools.get(&id).unwrap_or(&nowhere);
             let mut all_backends = BTreeSet::new();
-            for (backend, address) in core.service(id).into_iter().flat_map(backend_addresses) {
+            for (backend, address) in backends.get(id).into_iter().flat_map(backend_addresses) {
                 // Leave out backends that are on a node of the cluster. `chinthe check` can't find
                 // all of them, because a backend can have a DNS name, and a node can have several
                 // addresses.
@@ -230,7 +238,7 @@ impl KernelForwarding {
                     backends: backends.clone(),
                     all_backends: all_backends.clone(),
                     has_unchecked: pool.has_unchecked,
-                    timeout: half_closed_timeout(service),
+                    timeout: service.half_closed_timeout(),
                 });
             }
         }
@@ -248,12 +256,12 @@ impl KernelForwarding {
     pub(crate) fn set_firewall_chains(
         &mut self,
         chains: Vec<DroppingChain>,
-        core: &Core,
+        backends: &core::Services,
         config: &Config,
         node: &str,
     ) {
         self.firewall = ForwardFirewall::new(chains);
-        self.recompute_desired_state(core, config, node);
+        self.recompute_desired_state(backends, config, node);
     }
 
     /// Whether the forwarder process is needed, because a configured service has
@@ -281,14 +289,14 @@ impl KernelForwarding {
 
     /// Records which VIPs this node holds. Returns whether they have changed, and with them the
     /// [connection counts](Self::connection_counts), which cover only held VIPs.
-    pub(crate) fn update_held_vips(&mut self, core: &Core, config: &Config) -> bool {
+    pub(crate) fn update_held_vips(&mut self, vips: &Vips, config: &Config) -> bool {
         if !self.needs_kernel_rules() {
             return false;
         }
         let held = config
             .vips
             .iter()
-            .filter(|vip| is_held_here(core, vip.id))
+            .filter(|vip| vips.is_held_here(vip.id))
             .flat_map(chinthe_config::Vip::ips);
         let before = std::mem::replace(&mut self.desired.held, held.collect());
         before != self.desired.held
@@ -298,9 +306,10 @@ impl KernelForwarding {
     /// Stops a forwarder that is not needed, without waiting for it.
     pub(crate) fn supervise_forwarder(
         &mut self,
-        core: &Core,
-        config: &Config,
-        node: &str,
+        backends: &core::Services,
+        members: &Members,
+        timing: Timing,
+        node: &Node,
         launcher: &Launcher,
         now: Time,
     ) {
@@ -323,17 +332,17 @@ impl KernelForwarding {
             }
             return;
         }
-        self.desired.longest_lease = core.timing().max_address_lifetime();
-        self.desired.peers = core.replication_peers(now);
+        self.desired.longest_lease = timing.max_address_lifetime();
+        self.desired.peers = members.replication_peers(now);
         if !self.desired.peers.is_subset(&self.nodes) {
             self.nodes.extend(&self.desired.peers);
-            self.recompute_desired_state(core, config, node);
+            self.recompute_desired_state(backends, &node.config, &node.identity.name);
         }
         let connections = sum_open_connections(self.state.counts.iter());
         if self.forwarder.is_some()
             && self
                 .watch
-                .detect_hang(core.timing().hang_timeout, connections, now)
+                .detect_hang(timing.hang_timeout, connections, now)
         {
             // The kill fails only if the launcher is dead, and then this process dies too.
             let _ = launcher.kill_processes_with_role(Role::Forwarder);
@@ -418,7 +427,7 @@ impl KernelForwarding {
         }
         for count in &state.counts {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
-                self.begun.0.entry(*owner).or_default().begun += count.begun;
+                self.begun.backends.entry(*owner).or_default().begun += count.begun;
             }
         }
         let configured = self
@@ -484,7 +493,7 @@ impl KernelForwarding {
         let transfers = self.is_needed().then_some(&self.state.transfers);
         (transfers != self.reported.as_ref()).then(|| {
             self.reported = transfers.cloned();
-            Input::Transfers(transfers.cloned())
+            Input::Node(NodeInput::Transfers(transfers.cloned()))
         })
     }
 
@@ -503,7 +512,11 @@ impl KernelForwarding {
         let mut counts = self.begun.clone();
         for count in self.connection_counts_of_held_vips() {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
-                counts.0.entry(*owner).or_default().open += count.open;
+                counts.backends.entry(*owner).or_default().open += count.open;
+                *counts
+                    .open
+                    .entry(chinthe_core::EndpointId::new(count.backend, owner.1))
+                    .or_default() += count.open;
             }
         }
         counts
@@ -532,7 +545,7 @@ impl KernelForwarding {
         })
     }
 
-    pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<Problem> {
+    pub(crate) fn problems(&self, backends: &core::Services, now: Time) -> Vec<Problem> {
         if !self.is_needed() {
             return Vec::new();
         }
@@ -559,7 +572,7 @@ impl KernelForwarding {
             .map(|address| Problem::ForwardingOverridden { address });
         let on_nodes = self.on_nodes.iter().filter_map(|&(id, address)| {
             Some(Problem::BackendOnNode {
-                backend: core.backend(id)?.into(),
+                backend: backends.backend(id)?.into(),
                 address,
             })
         });
@@ -567,7 +580,7 @@ impl KernelForwarding {
             .backends_short_of_snat_ports(now)
             .filter_map(|crowded| {
                 Some(Problem::FewSourcePorts {
-                    backend: core.backend(crowded.backend)?.into(),
+                    backend: backends.backend(crowded.backend)?.into(),
                     vip: Some(crowded.vip),
                 })
             });
@@ -575,7 +588,7 @@ impl KernelForwarding {
             .obstructions
             .iter()
             .filter_map(|((id, chain), admission)| {
-                let service = core.service(*id)?.name().to_owned();
+                let service = backends.get(*id)?.name().to_owned();
                 let chain = chain.clone();
                 Some(if *admission == Admission::Dropped {
                     Problem::ForwardingBlocked { service, chain }
@@ -683,14 +696,6 @@ fn backend_addresses(service: &core::Service) -> impl Iterator<Item = (BackendId
     })
 }
 
-/// The idle timeout for a service's half-closed forwarded connections. `None` if the service has
-/// the default timeouts.
-fn half_closed_timeout(service: &Service) -> Option<Duration> {
-    service
-        .has_idle_timeout
-        .then(|| service.timeout.client.max(service.timeout.server))
-}
-
 /// The addresses at which clients connect to `service`: the VIP addresses that its `listen` entries
 /// cover, each with the port. A wildcard entry covers all VIPs of its IP version.
 fn frontend_addresses(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
@@ -705,6 +710,7 @@ fn frontend_addresses(service: &Service, config: &Config) -> BTreeSet<SocketAddr
 mod tests {
     use super::*;
     use crate::setup::example;
+    use chinthe_core::HealthInput;
 
     #[test]
     fn the_backends_of_a_forwarded_service_get_connections_at_all_vips_by_weight() {
@@ -721,18 +727,18 @@ mod tests {
             let backend = &core.services()[0].backends()[index];
             let (backend, address) = (backend.id(), backend.endpoints()[0].address());
             core.handle(
-                Input::HealthChecked {
+                Input::Health(HealthInput::HealthChecked {
                     age: Duration::ZERO,
                     backend,
                     address,
                     failure: None,
                     is_extra: false,
-                },
+                }),
                 Time::ZERO,
             );
         }
         let mut forwarding = KernelForwarding::new(1);
-        forwarding.recompute_desired_state(&core, &config, &identity.name);
+        forwarding.recompute_desired_state(core.services(), &config, &identity.name);
         let backends: Vec<SocketAddr> = [
             "198.51.100.1:8080",
             "198.51.100.2:8080",
@@ -746,7 +752,7 @@ mod tests {
                 backends: backends.clone(),
                 all_backends: backends.iter().copied().collect(),
                 has_unchecked: false,
-                timeout: None,
+                timeout: Some(Duration::from_secs(3600)),
             })
             .into();
         assert_eq!(forwarding.desired.frontends, expected);
@@ -768,17 +774,17 @@ mod tests {
         let backend = "198.51.100.1:53".parse().unwrap();
         let id = core.services()[0].backends()[0].id();
         core.handle(
-            Input::HealthChecked {
+            Input::Health(HealthInput::HealthChecked {
                 age: Duration::ZERO,
                 backend: id,
                 address: Some(backend),
                 failure: None,
                 is_extra: false,
-            },
+            }),
             Time::ZERO,
         );
         let mut forwarding = KernelForwarding::new(1);
-        forwarding.recompute_desired_state(&core, &config, &identity.name);
+        forwarding.recompute_desired_state(core.services(), &config, &identity.name);
         for (open, is_held, expected) in [
             (19_999, true, false),
             (20_000, true, true),
@@ -804,7 +810,7 @@ mod tests {
                 ..ForwarderState::default()
             };
             forwarding.record_reported_state(state, Time::ZERO);
-            let problems = forwarding.problems(&core, Time::ZERO);
+            let problems = forwarding.problems(core.services(), Time::ZERO);
             let is_named = matches!(
                 &problems[..], [Problem::FewSourcePorts { backend, .. }] if backend.to_string() == "dns/a"
             );
@@ -873,7 +879,7 @@ mod tests {
                 ..ForwarderState::default()
             };
             forwarding.record_reported_state(state, Time::ZERO);
-            let traffic = forwarding.connection_counts().0[&owner];
+            let traffic = forwarding.connection_counts().backends[&owner];
             ((traffic.begun, traffic.open), forwarding.owners.len())
         };
         assert_eq!(report(&[(2, 2)]), ((2, 2), 1));

@@ -1,7 +1,9 @@
 //! The components that carry client connections to the backends: the proxy, the kernel's
-//! forwarding, and the old daemons that finish their connections after an upgrade.
+//! forwarding, and for a short time the old daemon of an upgrade.
 
 pub(crate) mod connection_log;
+pub(crate) mod cuts;
+pub(crate) mod decisions;
 pub(crate) mod forwarding;
 pub(crate) mod listeners;
 pub(crate) mod path_checks;
@@ -15,6 +17,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::cuts::Cuts;
+use self::decisions::Decisions;
 use self::forwarding::KernelForwarding;
 use self::listeners::ProxyListeners;
 use self::path_checks::PathCheckDiagnosis;
@@ -24,8 +28,12 @@ use crate::setup::listeners::{Listener, OpenedListeners};
 use crate::trial::ClientHistory;
 use crate::upgrade::OldDaemons;
 use chinthe_config::{Forward, Transport};
-use chinthe_core::{BackendShares, Core, Input, Time, VipId};
+use chinthe_core::HealthInput;
+use chinthe_core::VipInput;
+use chinthe_core::guard::{Report, VipReport};
+use chinthe_core::{self as core, BackendShares, Input, Output, ServiceId, Time, VipId};
 use chinthe_privileged::clock;
+use chinthe_privileged::forwarding::ForwarderReport;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::{ConnectionCount, Plan, Proxy};
 use chinthe_report::status::Problem;
@@ -50,28 +58,34 @@ const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Services {
     pub(crate) proxy: Arc<Proxy>,
     pub(crate) listeners: ProxyListeners,
-    pub(crate) workers: ProxyWorkerWatch,
+    workers: ProxyWorkerWatch,
     pub(crate) forwarding: KernelForwarding,
     pub(crate) paths: PathCheckDiagnosis,
     pub(crate) old_daemons: OldDaemons,
     pub(crate) clients: ClientHistory,
     clients_due: Time,
-    /// The unfinished counts of the open connections to each VIP: the pending count of the proxy
-    /// workers, and the number of connections to other local programs, once the guard process has
-    /// reported it.
-    counts: BTreeMap<VipId, (ConnectionCount, Option<u64>)>,
+    pub(crate) cuts: Cuts,
+    counts: BTreeMap<VipId, PendingCount>,
     overlap_until: Option<Time>,
     /// Whether the pools (each service's usable backends) may have changed since they were last
     /// passed to the proxy and the forwarder.
     pub(crate) has_outdated_pools: bool,
     may_update_pools_at: Time,
-    /// Whether this node's shares of the backends' `max_connections` have changed, or an old daemon
-    /// may have reported its load, so that
-    /// [`split_backend_limits_among_daemons`](Self::split_backend_limits_among_daemons) has to run.
+    /// Whether the proxy lacks this node's current shares of the backends' `max_connections`.
     pub(crate) has_outdated_shares: bool,
     /// Whether the core has asked for the number of clients at each backend, and still waits for
     /// the reply, [`Input::BackendLoads`].
-    pub(crate) owes_loads: bool,
+    owes_loads: bool,
+}
+
+/// An unfinished count of the open connections to one VIP.
+struct PendingCount {
+    of_proxy: ConnectionCount,
+    /// The connections to other local programs, once the guard process has reported them.
+    local: Option<u64>,
+    /// Each old daemon counts as one connection. The number is from the start of the count, because
+    /// the workers miss the connections that arrive later.
+    old_daemons: u64,
 }
 
 impl Services {
@@ -91,6 +105,7 @@ impl Services {
             old_daemons: OldDaemons::default(),
             clients: ClientHistory::default(),
             clients_due: Time::ZERO,
+            cuts: Cuts::default(),
             counts: BTreeMap::new(),
             overlap_until: None,
             has_outdated_pools: false,
@@ -100,23 +115,152 @@ impl Services {
         }
     }
 
+    /// Carries out an output of the core, if it concerns the clients' connections.
+    pub(crate) fn handle_output(&mut self, output: &Output, node: &Node) {
+        match *output {
+            Output::CountConnections { vip, .. } => {
+                self.start_counting_connections(vip, &node.addresses_of_vip(vip));
+            }
+            Output::CutConnections { vip, service } => {
+                self.abandon_connections(service, &node.addresses_of_vip(vip));
+            }
+            Output::DrainingOver {
+                vip,
+                service: Some(service),
+                limit,
+            } => {
+                let count = self.abandon_connections(Some(service), &node.addresses_of_vip(vip));
+                self.cuts.await_proxy(vip, service, limit, count);
+            }
+            Output::DrainingOver { vip, limit, .. } => self.cuts.await_guard(vip, limit),
+            Output::PoolsChanged => self.has_outdated_pools = true,
+            Output::BackendSharesChanged => self.has_outdated_shares = true,
+            Output::CountBackendLoads => self.owes_loads = true,
+            Output::ProbeConnections {
+                backend,
+                ref except,
+            } => {
+                let except = except.iter().flat_map(|vip| node.addresses_of_vip(*vip));
+                self.proxy
+                    .probe_connections(backend, &except.collect::<Vec<_>>());
+            }
+            _ => {}
+        }
+    }
+
+    /// Records a report of the guard, if it concerns the clients' connections.
+    pub(crate) fn handle_guard_report(&mut self, report: &Report) {
+        match report {
+            Report::ServedPorts(ports) => self.paths.served_local_ports.clone_from(ports),
+            Report::DroppingChains(chains) => self.paths.dropping_chains.clone_from(chains),
+            // The guard counts the connections of the other programs on this machine.
+            Report::Vip(vip, VipReport::Connections(_, connections)) => {
+                self.counts
+                    .entry(*vip)
+                    .and_modify(|count| count.local = Some(*connections));
+            }
+            Report::Vip(vip, report) => self.cuts.record_guard_report(*vip, report),
+            Report::NetworkChanged => {
+                self.forwarding.clear_address_and_route_caches();
+                // New pools make the proxy retry the clients that had no route to a backend.
+                self.has_outdated_pools = true;
+            }
+            _ => {}
+        }
+    }
+
+    /// Records that the daemon was paused. Workers and forwarder may have been paused too, so their
+    /// hang timeouts start again.
+    pub(crate) fn handle_pause(&mut self, now: Time) {
+        self.workers.restart_hang_timeouts(now);
+        self.forwarding.watch.restart_timeout(now);
+    }
+
+    /// Does the work of one round, and returns the inputs for the core. `send` passes the replicas
+    /// of forwarded connections to another node.
+    pub(crate) fn poll(
+        &mut self,
+        decisions: Decisions<'_>,
+        node: &Node,
+        launcher: &Arc<Launcher>,
+        send: impl FnMut(IpAddr, &[u8]),
+    ) -> Vec<Input> {
+        self.read_forwarder_reports(decisions.backends, node, send);
+        self.supervise_components(decisions, node, launcher, clock::now());
+        let mut inputs = Vec::from_iter(self.forwarding.take_conntrack_sync_progress());
+        inputs.extend(self.listening_state_changes(decisions.backends, node));
+        inputs.extend(self.take_finished_connection_counts());
+        inputs.extend(self.paths.collect_path_check_inputs(
+            decisions,
+            node,
+            &self.proxy,
+            &self.forwarding,
+            clock::now(),
+        ));
+        inputs
+    }
+
+    fn read_forwarder_reports(
+        &mut self,
+        backends: &core::Services,
+        node: &Node,
+        mut send: impl FnMut(IpAddr, &[u8]),
+    ) {
+        for report in self.forwarding.receive_reports(clock::now()) {
+            match report {
+                ForwarderReport::Heartbeat => {}
+                ForwarderReport::Firewall(chains) => {
+                    self.forwarding.set_firewall_chains(
+                        chains,
+                        backends,
+                        &node.config,
+                        &node.identity.name,
+                    );
+                }
+                ForwarderReport::Send { to, message } => send(to, &message),
+                ForwarderReport::State(state) => {
+                    for count in state.counts.iter().filter(|count| count.begun > 0) {
+                        self.clients
+                            .record_port_use(Transport::Tcp, count.frontend, clock::now());
+                    }
+                    self.forwarding.record_reported_state(state, clock::now());
+                    self.pass_external_counts_to_proxy();
+                }
+            }
+        }
+    }
+
+    /// Passes changed pools to proxy and forwarder, unless their last update was a moment ago.
+    pub(crate) fn update_pools_if_due(&mut self, backends: &core::Services, node: &Node) {
+        if self
+            .next_pool_update_at()
+            .is_some_and(|at| at <= clock::now())
+        {
+            self.update_backend_pools(backends, node);
+        }
+    }
+
     /// Applies the configuration of `node` to the proxy and to the kernel's forwarding. `opened`
     /// has the sockets of the listeners that this configuration adds.
     pub(crate) fn apply_config(
         &mut self,
         opened: OpenedListeners,
-        core: &Core,
+        backends: &core::Services,
         node: &Node,
         now: Time,
     ) {
         self.overlap_until = Some(now + OVERLAP);
         self.listeners.set_config(&node.config);
-        self.reconfigure_proxy(opened, core, node);
-        self.update_backend_pools(core, node);
+        self.reconfigure_proxy(opened, backends, node);
+        self.update_backend_pools(backends, node);
     }
 
-    fn reconfigure_proxy(&mut self, opened: OpenedListeners, core: &Core, node: &Node) {
-        let services = &node.config.services;
+    fn reconfigure_proxy(
+        &mut self,
+        opened: OpenedListeners,
+        backends: &core::Services,
+        node: &Node,
+    ) {
         let is_forwarded = |listener: &Listener| {
             node.config
                 .forwarded_services()
@@ -133,20 +277,19 @@ impl Services {
         {
             self.old_daemons.close_udp_listeners();
         }
-        let plan = Plan::new(services);
+        let plan = Plan::new(&node.config);
         self.forwarding.begun.forget_removed(&plan);
-        self.old_daemons.relayed.forget_removed(&plan);
         self.pass_external_counts_to_proxy();
-        self.proxy.replan(plan, core.pools(), listeners);
+        self.proxy.replan(plan, backends.pools(), listeners);
     }
 
-    pub(crate) fn update_backend_pools(&mut self, core: &Core, node: &Node) {
+    pub(crate) fn update_backend_pools(&mut self, backends: &core::Services, node: &Node) {
         let started_at = clock::now();
-        let pools = core.pools();
+        let pools = backends.pools();
         self.old_daemons.send_backend_pools(&pools);
         self.proxy.set_pools(pools);
         self.forwarding
-            .recompute_desired_state(core, &node.config, &node.identity.name);
+            .recompute_desired_state(backends, &node.config, &node.identity.name);
         let pause = (clock::now().since(started_at) * POOLS_PAUSE_FACTOR).min(LONGEST_POOLS_PAUSE);
         self.has_outdated_pools = false;
         self.may_update_pools_at = started_at + pause;
@@ -154,37 +297,47 @@ impl Services {
 
     /// When the pools (each service's usable backends) have to be passed to the proxy next. `None`
     /// if they are up to date.
-    pub(crate) fn next_pool_update_at(&self) -> Option<Time> {
+    fn next_pool_update_at(&self) -> Option<Time> {
         self.has_outdated_pools.then_some(self.may_update_pools_at)
     }
 
-    /// When the control loop has to wake up next to update the proxy's backend pools, or to read
-    /// the first report of an old daemon after an upgrade. `None` if neither is pending.
+    /// When the control loop has to wake up next to update the proxy's backend pools, or to resume
+    /// the proxy after an upgrade. `None` if neither is pending.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        let deadlines = [self.next_pool_update_at(), self.old_daemons.deadline()];
-        deadlines.into_iter().flatten().min()
+        let resume_at = self.old_daemons.deadline(clock::now());
+        self.next_pool_update_at()
+            .into_iter()
+            .chain(resume_at)
+            .min()
     }
 
-    /// Divides this node's shares of the backends' `max_connections` between the proxy and the old
-    /// daemons that still run after an upgrade. Returns the number of clients at each backend as an
-    /// input, if the core has asked for it.
-    pub(crate) fn split_backend_limits_among_daemons(&mut self, core: &Core) -> Option<Input> {
-        if !self.has_outdated_shares && !self.owes_loads {
+    /// Passes this node's `shares` of the backends' `max_connections` to the proxy. Returns the number
+    /// of clients at each backend as an input, if the core has asked for it.
+    pub(crate) fn exchange_shares_and_loads(&mut self, shares: &BackendShares) -> Option<Input> {
+        if std::mem::take(&mut self.has_outdated_shares) || self.owes_loads {
+            self.proxy.set_shares(shares.clone());
+        }
+        // This can resume the proxy. Without its shares, a new UDP client would then evict all
+        // sessions of a backend with a limit.
+        self.has_outdated_pools |= self.old_daemons.poll(&self.proxy, clock::now());
+        // A count of only a part of the connections would give their places to other nodes.
+        if !self.owes_loads || self.old_daemons.is_proxy_paused() {
             return None;
         }
-        let loads = self
-            .old_daemons
-            .split_backend_limits_among_daemons(core, &self.proxy)?;
-        self.has_outdated_shares = false;
-        std::mem::take(&mut self.owes_loads).then_some(Input::BackendLoads(loads))
+        self.owes_loads = false;
+        Some(Input::BackendLoads(self.proxy.backend_loads()))
     }
 
     /// Does the periodic work for the services: detects hung proxy workers, retries listeners that
-    /// could not be opened, reads the reports of old daemons, and starts, updates or stops the
-    /// forwarder process.
-    pub(crate) fn supervise_components(
+    /// could not be opened, and starts, updates or stops the forwarder process.
+    fn supervise_components(
         &mut self,
-        core: &Core,
+        Decisions {
+            backends,
+            holders,
+            timing,
+            ..
+        }: Decisions<'_>,
         node: &Node,
         launcher: &Arc<Launcher>,
         now: Time,
@@ -204,7 +357,7 @@ impl Services {
         {
             self.forwarding.remove_unconfigured_frontends();
             if self.listeners.has_open_unconfigured_listener() {
-                self.reconfigure_proxy(OpenedListeners::new(), core, node);
+                self.reconfigure_proxy(OpenedListeners::new(), backends, node);
             }
         }
         if let Some(opened) = self
@@ -212,17 +365,13 @@ impl Services {
             .retry_missing_listeners(&node.config, launcher, now)
             .filter(|opened| !opened.is_empty())
         {
-            self.reconfigure_proxy(opened, core, node);
+            self.reconfigure_proxy(opened, backends, node);
         }
-        let has_moved = self.forwarding.update_held_vips(core, &node.config);
-        let has_reports = self.old_daemons.read_reports_if_due(now);
-        self.has_outdated_shares |= has_reports;
-        if has_reports || has_moved {
-            self.has_outdated_pools |= self.old_daemons.has_daemon_with_stale_backend_pools();
+        if self.forwarding.update_held_vips(holders.vips, &node.config) {
             self.pass_external_counts_to_proxy();
         }
         self.forwarding
-            .supervise_forwarder(core, &node.config, &node.identity.name, launcher, now);
+            .supervise_forwarder(backends, holders.members, timing, node, launcher, now);
         if now >= self.clients_due {
             self.update_client_history(now);
         }
@@ -246,76 +395,92 @@ impl Services {
 
     /// Returns an input for the core for each service for which this node has started or stopped
     /// accepting clients.
-    pub(crate) fn listening_state_changes(&self, core: &Core, node: &Node) -> Vec<Input> {
+    pub(crate) fn listening_state_changes(
+        &self,
+        backends: &core::Services,
+        node: &Node,
+    ) -> Vec<Input> {
         let changes = node.config.services.iter().filter_map(|configured| {
-            let service = core.service(configured.id)?;
+            let service = backends.get(configured.id)?;
             let listening = match configured.forward {
                 // With a hung worker no service counts as listening, so that the VIPs move to
                 // another node. The kernel would keep assigning clients to that worker.
                 Forward::Proxy => {
                     self.workers.are_all_workers_responsive()
-                        && self
-                            .listeners
-                            .failures
-                            .keys()
-                            .all(|missing| missing.service != service.id())
+                        && self.listeners.failures.keys().all(|missing| {
+                            missing.transport != configured.transport
+                                || !configured.listeners.contains(&missing.address)
+                        })
                 }
                 // Leave the service's state unchanged until a newly started forwarder has reported.
                 Forward::Kernel => self.forwarding.is_working()?,
             };
-            (listening != service.is_listening()).then_some(Input::Listening {
+            (listening != service.is_listening()).then_some(Input::Health(HealthInput::Listening {
                 service: service.id(),
                 listening,
-            })
+            }))
         });
         changes.collect()
     }
 
-    /// Passes the counts of the kernel's forwarded connections and of old daemons' connections to
-    /// the proxy, so that status and metrics include them.
+    /// Passes the counts of the kernel's forwarded connections to the proxy, so that status and
+    /// metrics include them.
     pub(crate) fn pass_external_counts_to_proxy(&self) {
-        self.proxy.set_forwarded(
-            self.old_daemons
-                .add_traffic_to(self.forwarding.connection_counts()),
-        );
+        self.proxy
+            .set_forwarded(self.forwarding.connection_counts());
     }
 
     /// Starts to count the open connections whose destination is one of the `addresses` of a VIP.
     /// `take_finished_connection_counts` returns the result.
-    pub(crate) fn start_counting_connections(&mut self, vip: VipId, addresses: &[IpAddr]) {
-        self.counts
-            .insert(vip, (self.proxy.count_connections(addresses), None));
-    }
-
-    /// Stores how many connections other programs on this machine have at a VIP, as the guard
-    /// process has counted them. The number becomes part of the unfinished count of that VIP's
-    /// connections.
-    pub(crate) fn record_local_connections(&mut self, vip: VipId, connections: u64) {
-        self.counts
-            .entry(vip)
-            .and_modify(|(_, local)| *local = Some(connections));
+    fn start_counting_connections(&mut self, vip: VipId, addresses: &[IpAddr]) {
+        let count = PendingCount {
+            of_proxy: self.proxy.count_connections(addresses),
+            local: None,
+            old_daemons: self.old_daemons.count(),
+        };
+        self.counts.insert(vip, count);
     }
 
     /// Removes the finished counts of the open connections to VIPs, and returns each as an input
-    /// for the core. Old daemons, which still run after an upgrade, don't report their connections
-    /// by VIP, so all of theirs count for every VIP.
-    pub(crate) fn take_finished_connection_counts(&mut self) -> Vec<Input> {
+    /// for the core.
+    fn take_finished_connection_counts(&mut self) -> Vec<Input> {
         let mut inputs = Vec::new();
-        self.counts.retain(|&vip, (count, local)| {
-            let Some((own, local)) = count.result().zip(*local) else {
+        self.counts.retain(|&vip, count| {
+            let Some((own, local)) = count.of_proxy.result().zip(count.local) else {
                 return true;
             };
-            let connections = own + local + self.old_daemons.count_open_connections();
-            inputs.push(Input::ConnectionsCounted { vip, connections });
+            let connections = own + local + count.old_daemons;
+            inputs.push(Input::Vip(
+                vip,
+                VipInput::ConnectionsCounted { connections },
+            ));
             false
         });
         inputs
     }
 
-    /// Cuts the connections of clients that connected to one of `addresses`.
-    pub(crate) fn abandon_connections_to_addresses(&self, addresses: &[IpAddr]) {
-        self.proxy.abandon_connections(None, addresses);
-        self.old_daemons.abandon_connections_to_addresses(addresses);
+    /// Cuts the connections of clients that connected to one of `addresses`: those of one `service`,
+    /// or of all.
+    pub(crate) fn abandon_connections(
+        &mut self,
+        service: Option<ServiceId>,
+        addresses: &[IpAddr],
+    ) -> ConnectionCount {
+        self.old_daemons.abandon_connections(service, addresses);
+        self.proxy.abandon_connections(service, addresses)
+    }
+
+    /// Cuts the connections to those of the VIPs' `addresses` that the file of `node` no longer has.
+    pub(crate) fn abandon_connections_to_removed_vips(
+        &mut self,
+        mut addresses: Vec<IpAddr>,
+        node: &Node,
+    ) {
+        let remaining = node.config.vip_addresses();
+        addresses.retain(|address| !remaining.contains(address));
+        if !addresses.is_empty() {
+            self.abandon_connections(None, &addresses);
+        }
     }
 
     /// The problems of the services, for the status: listeners that can't be opened, faults of the
@@ -323,8 +488,8 @@ impl Services {
     /// address that has most of the connections of a full service.
     pub(crate) fn problems(
         &self,
-        core: &Core,
-        main_source: impl Fn(chinthe_core::ServiceId) -> Option<chinthe_proxy::Source>,
+        backends: &core::Services,
+        main_source: impl Fn(ServiceId) -> Option<chinthe_proxy::Source>,
         now: Time,
     ) -> impl Iterator<Item = Problem> {
         let missing = self
@@ -333,12 +498,12 @@ impl Services {
             .iter()
             .filter_map(|(listener, failure)| {
                 Some(Problem::ListenerMissing {
-                    service: core.service(listener.service)?.name().into(),
+                    service: backends.get(listener.service)?.name().into(),
                     failure: failure.clone(),
                 })
             });
         missing
-            .chain(self.forwarding.problems(core, now))
-            .chain(self.paths.problems(core, main_source))
+            .chain(self.forwarding.problems(backends, now))
+            .chain(self.paths.problems(main_source))
     }
 }

@@ -1,29 +1,30 @@
 //! The control loop's part of the path checks: test connections that show whether clients can reach
 //! a service through a node. The core plans them. This module supplies the facts about this host,
-//! converts checks and results for the `health` thread, and derives the problems for the status.
+//! converts checks and results for the `health` thread, and finds the causes on this host.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use super::decisions::Decisions;
 use super::forwarding::KernelForwarding;
 use super::ports::{ListenerLoadSample, PortLoadWatch};
 use crate::setup::Node;
 use crate::setup::settings::path_check_settings;
 use chinthe_config::{self as config, Active, Announce, Config};
+use chinthe_core::PathInput;
 use chinthe_core::path_checks::{
-    ClientActivity, Host, PathCheckOutcome, PathToCheck, PlannedPathCheck, Source, Way,
-    listening_addresses_at, port_id_at_node,
+    ClientActivity, Host, PathCheckOutcome, PathCheckResults, PathToCheck, PlannedPathCheck,
+    Source, Way, listening_addresses_at, port_id_at_node,
 };
-use chinthe_core::{Core, Holder, Indicator, Input, ListenerState, PortId, ServiceId, Time, VipId};
+use chinthe_core::{Holders, Input, ListenerState, PortId, ServiceId, Time, Vips};
 use chinthe_health::{PathCheck, PathOutcome, PathSource};
 use chinthe_privileged::forwarding::read_conntrack_sysctl;
+use chinthe_privileged::guard::Order;
 use chinthe_privileged::probes::{tcp_listeners, time_since_last_client_data};
 use chinthe_proxy::Proxy;
-use chinthe_report::status::{
-    CheckedPath, Excerpt, PathError, PathFault, Problem, local_port_name,
-};
+use chinthe_report::status::{Excerpt, PathFault, Problem};
 use chinthe_wire::{any_address, path_check, spread_check};
 
 /// How often this host's listeners, its routes and the fill level of its conntrack table are read.
@@ -51,7 +52,7 @@ pub(crate) struct PathCheckDiagnosis {
     host_due: Time,
     /// The names of the firewall chains that drop packets. Empty unless other nodes' test
     /// connections to this node (path checks) fail.
-    pub(crate) dropping_chains: Vec<String>,
+    pub(super) dropping_chains: Vec<String>,
     search_due: Time,
     chains_due: Time,
     activity_due: Time,
@@ -70,7 +71,7 @@ pub(crate) struct PathCheckDiagnosis {
     watched_at: Option<Time>,
     /// The addresses of `local_ports` at which the guard process has seen clients. They are kept
     /// here until they are passed to the core.
-    pub(crate) served_local_ports: Vec<SocketAddr>,
+    pub(super) served_local_ports: Vec<SocketAddr>,
 }
 
 impl PathCheckDiagnosis {
@@ -79,7 +80,7 @@ impl PathCheckDiagnosis {
     /// and the ports at which real clients were served.
     pub(crate) fn collect_path_check_inputs(
         &mut self,
-        core: &Core,
+        Decisions { holders, paths, .. }: Decisions<'_>,
         Node {
             config, identity, ..
         }: &Node,
@@ -107,15 +108,15 @@ impl PathCheckDiagnosis {
                 .0
                 .values()
                 .any(|state| *state == ListenerState::Missing);
-            inputs.push(Input::Host(Host {
+            inputs.push(Input::Path(PathInput::Host(Host {
                 is_table_full: self.full_table.is_some(),
                 full_vips: self.ports.vips_with_overloaded_ports(&listeners, config),
                 listeners,
                 other_address: own_address_of_other_ip_version(config, identity.address),
-                ..look_up_path_check_routes(core, config)
-            }));
+                ..look_up_path_check_routes(holders, config)
+            })));
         }
-        let is_watched = core.path_checks().needs_served_ports_report();
+        let is_watched = paths.needs_served_ports_report();
         let local_ports = std::mem::take(&mut self.served_local_ports);
         if is_due || is_watched {
             let total = proxy.loads().values().map(|load| load.connections).sum();
@@ -126,7 +127,7 @@ impl PathCheckDiagnosis {
                 .filter(|client| client.source != client.frontend.ip() && is_remote(client.source));
             let remote = remote.map(|client| (client.service, client.frontend));
             let local = local_ports.into_iter().map(|at| (ServiceId::default(), at));
-            let silent: BTreeSet<IpAddr> = core.unreachable_held_addresses().collect();
+            let silent: BTreeSet<IpAddr> = holders.vips.unreachable_held_addresses().collect();
             let mut report = ClientActivity {
                 total,
                 served: BTreeSet::new(),
@@ -138,7 +139,7 @@ impl PathCheckDiagnosis {
                     report.last_served.insert(at.ip(), Duration::ZERO);
                 }
             }
-            inputs.push(Input::Clients(report));
+            inputs.push(Input::Path(PathInput::Clients(report)));
         }
         inputs
     }
@@ -189,16 +190,33 @@ impl PathCheckDiagnosis {
         ages
     }
 
+    /// The orders that are due for the guard, which looks for the causes of failing path checks.
+    pub(crate) fn take_guard_orders(
+        &mut self,
+        vips: &Vips,
+        paths: &PathCheckResults,
+        config: &Config,
+        now: Time,
+    ) -> impl Iterator<Item = Order> + use<> {
+        let watch = self
+            .take_client_recording_order(paths, config, now)
+            .map(Order::WatchClients);
+        let is_due = self.is_firewall_listing_due(vips, paths, config, now);
+        watch
+            .into_iter()
+            .chain(is_due.then_some(Order::ListDroppingChains))
+    }
+
     /// Returns the order that is due for the guard process about the clients at `local_ports`:
     /// `Some(true)` to record and report them, `Some(false)` to stop that, and `None` if no order
     /// is due.
-    pub(crate) fn take_client_recording_order(
+    fn take_client_recording_order(
         &mut self,
-        core: &Core,
+        paths: &PathCheckResults,
         config: &Config,
         now: Time,
     ) -> Option<bool> {
-        if !core.path_checks().needs_served_ports_report()
+        if !paths.needs_served_ports_report()
             || config.vips.iter().all(|vip| vip.local_ports.is_empty())
         {
             return self.watched_at.take().map(|_| false);
@@ -216,9 +234,10 @@ impl PathCheckDiagnosis {
     /// Whether the guard process has to list the firewall chains that drop packets now, because
     /// other nodes' test connections to this node fail without another known cause. Also schedules
     /// the next listing.
-    pub(crate) fn is_firewall_listing_due(
+    fn is_firewall_listing_due(
         &mut self,
-        core: &Core,
+        vips: &Vips,
+        paths: &PathCheckResults,
         config: &Config,
         now: Time,
     ) -> bool {
@@ -232,9 +251,8 @@ impl PathCheckDiagnosis {
                 (Way::Backend { .. }, PathCheckOutcome::Fails(_))
             )
         };
-        let has_other_cause =
-            self.lacks_listener || core.path_checks().outcomes().any(misses_backend);
-        if has_other_cause || !core.seems_unreachable_for_clients() {
+        let has_other_cause = self.lacks_listener || paths.outcomes().any(misses_backend);
+        if has_other_cause || !vips.seem_unreachable_for_clients(paths) {
             self.dropping_chains = Vec::new();
             self.chains_due = now;
             return false;
@@ -242,82 +260,31 @@ impl PathCheckDiagnosis {
         let is_due = now >= self.chains_due;
         if is_due {
             self.chains_due = now + CHAINS_INTERVAL;
-            self.failing_ports = ports_failing_path_checks(core, config)
+            self.failing_ports = ports_failing_path_checks(paths, config)
                 .into_iter()
                 .collect();
         }
         is_due
     }
 
-    pub(crate) fn problems(
+    /// The problems that only this host's facts show: a firewall, full ports and a full conntrack table.
+    pub(super) fn problems(
         &self,
-        core: &Core,
         main_source: impl Fn(ServiceId) -> Option<chinthe_proxy::Source>,
     ) -> Vec<Problem> {
-        let failures = core
-            .path_checks()
-            .outcomes()
-            .filter_map(|(path, outcome)| path_fault_from_outcome(path, outcome, core));
-        let chains = Some(&self.dropping_chains[..]).filter(|chains| !chains.is_empty());
-        let faults = failures.chain(chains.map(|chains| PathFault::Firewall {
-            // Remove duplicate names, because the IPv4 and IPv6 tables have chains with the same
-            // names.
-            chains: BTreeSet::from_iter(chains).into_iter().cloned().collect(),
-            ports: self.failing_ports.clone(),
-        }));
-        let mut problems: Vec<_> = faults.map(|fault| Problem::PathFails { fault }).collect();
-        problems.extend(self.ports.problems(main_source));
-        problems.extend(core.path_checks().checks_blocked_by_firewall().filter_map(
-            |(path, are_clients_seen)| {
-                Some(Problem::PathCheckBlocked {
-                    service: checked_service_name(path, core)?,
-                    address: path.address,
-                    are_clients_seen,
-                })
-            },
-        ));
-        for vip in core.vips() {
-            let name = || vip.name().to_owned();
-            if vip.has_failed_in_last_hold() {
-                problems.push(Problem::PathAvoided { vip: name() });
-            }
-            // A closed port is reported by the node that checks it. Backends and checks have
-            // problems of their own.
-            let mut lost = BTreeSet::from_iter(vip.listeners_missing_since_last_hold());
-            lost.extend(core.missing_listeners_no_peer_checks(vip));
-            let lost = lost.into_iter().map(Indicator::Listener);
-            let unproven =
-                lost.filter(|listener| !vip.failures_that_peers_lack().contains(listener));
-            let failures = vip
-                .failures_that_peers_lack()
-                .iter()
-                .copied()
-                .chain(unproven);
-            let own = failures.filter_map(|indicator| match indicator {
-                Indicator::Gateway(id) if id == vip.id() => {
-                    Some(PathFault::Gateway { vip: name() })
-                }
-                Indicator::DefaultRoute(ip) if vip.addresses().contains(&ip) => {
-                    Some(PathFault::DefaultRoute { vip: name() })
-                }
-                Indicator::Listener(address) if vip.addresses().contains(&address.ip()) => {
-                    Some(PathFault::NoListener {
-                        vip: name(),
-                        address,
-                    })
-                }
-                _ => None,
-            });
-            let mut faults: Vec<_> = own.collect();
-            faults.dedup();
-            if vip.misses_active_active_packets() {
-                faults.push(PathFault::Spreading {
-                    vip: name(),
-                    mtu: vip.mtu_at_which_test_packets_fail(),
-                });
-            }
-            problems.extend(faults.into_iter().map(|fault| Problem::PathFails { fault }));
+        let mut problems = Vec::new();
+        if !self.dropping_chains.is_empty() {
+            let fault = PathFault::Firewall {
+                // The IPv4 and IPv6 tables have chains with the same names.
+                chains: BTreeSet::from_iter(&self.dropping_chains)
+                    .into_iter()
+                    .cloned()
+                    .collect(),
+                ports: self.failing_ports.clone(),
+            };
+            problems.push(Problem::PathFails { fault });
         }
+        problems.extend(self.ports.problems(main_source));
         problems.extend(
             self.full_table
                 .map(|size| Problem::ConnectionTableFull { size }),
@@ -326,7 +293,7 @@ impl PathCheckDiagnosis {
     }
 }
 
-fn ports_failing_path_checks(core: &Core, config: &Config) -> BTreeSet<String> {
+fn ports_failing_path_checks(paths: &PathCheckResults, config: &Config) -> BTreeSet<String> {
     // The checks of this node's own addresses have the unspecified ones in their ids.
     let any = vec![IpAddr::from([0_u8; 4]), IpAddr::from([0_u8; 16])];
     let ips = [any, config.vip_addresses()].concat();
@@ -342,7 +309,7 @@ fn ports_failing_path_checks(core: &Core, config: &Config) -> BTreeSet<String> {
         .flat_map(|vip| &vip.local_ports)
         .map(|port| (ServiceId::default(), *port, "tcp"));
     let failing = of_services.chain(local).filter(|(id, port, protocol)| {
-        let is_failing = |port| core.path_checks().is_own_port_failing(port);
+        let is_failing = |port| paths.is_own_port_failing(port);
         let mut addresses = ips.iter().map(|ip| SocketAddr::new(*ip, *port));
         addresses.any(|at| {
             is_failing(PortId::new(*id, at))
@@ -412,98 +379,16 @@ pub(crate) fn to_core_outcome(outcome: &PathOutcome) -> PathCheckOutcome {
     }
 }
 
-/// Whether this node's test connections (path checks) to the VIP `id` succeed, by the name of the
-/// checked service or local port.
-pub(crate) fn path_check_results_of_vip(core: &Core, id: VipId) -> BTreeMap<String, bool> {
-    let mut results = BTreeMap::new();
-    for (path, outcome) in core.path_checks().outcomes().filter(|(_, outcome)| {
-        !matches!(
-            outcome,
-            PathCheckOutcome::Impossible | PathCheckOutcome::Full
-        )
-    }) {
-        if matches!(path.way, Way::Vip { vip, .. } | Way::Ring { vip, .. } | Way::Router { vip } if vip == id)
-            && let Some(service) = checked_service_name(path, core)
-        {
-            *results.entry(service).or_insert(true) &= matches!(
-                outcome,
-                PathCheckOutcome::Works | PathCheckOutcome::Blocked { .. }
-            );
-        }
-    }
-    results
-}
-
-/// The name of the service that a path check connects to or, if another local program serves the
-/// port, a name for that port. `None` if the service no longer exists.
-fn checked_service_name(path: &PathToCheck, core: &Core) -> Option<String> {
-    match path.service {
-        Some(id) => Some(core.service(id)?.name().into()),
-        None => Some(local_port_name(path.address.port())),
-    }
-}
-
-fn path_fault_from_outcome(
-    checked: &PathToCheck,
-    outcome: PathCheckOutcome,
-    core: &Core,
-) -> Option<PathFault> {
-    let error = match outcome {
-        PathCheckOutcome::Works
-        | PathCheckOutcome::Blocked { .. }
-        | PathCheckOutcome::Full
-        | PathCheckOutcome::Impossible => {
-            return None;
-        }
-        PathCheckOutcome::Lossy => PathError::Lossy,
-        PathCheckOutcome::NoBackend => PathError::NoBackend,
-        PathCheckOutcome::Fails(kind) => kind.into(),
-    };
-    let member_name = |id| Some(core.members().get(id)?.name().to_owned());
-    let vip_name = |id| Some(core.vip(id)?.name().to_owned());
-    let path = match checked.way {
-        Way::Ring {
-            vip,
-            member,
-            is_routed: true,
-        } => CheckedPath::Tunnel {
-            vip: vip_name(vip)?,
-            member: member_name(member)?,
-        },
-        Way::Vip {
-            vip,
-            holder: Holder { member, .. },
-            ..
-        }
-        | Way::Ring { vip, member, .. } => CheckedPath::Vip {
-            vip: vip_name(vip)?,
-            member: member_name(member)?,
-        },
-        Way::Router { vip } => CheckedPath::Router {
-            vip: vip_name(vip)?,
-        },
-        Way::Node { member, .. } => CheckedPath::Node {
-            member: member_name(member)?,
-        },
-        Way::Backend { source, .. } => CheckedPath::Backend { source },
-    };
-    Some(PathFault::Check {
-        service: checked_service_name(checked, core)?,
-        address: checked.address,
-        path,
-        error,
-    })
-}
-
 /// Looks up routes for the VIPs whose addresses this node has configured locally because it shares
 /// their connections with other nodes (the VIP's ring). Returns a source address for the test
 /// connections to each such address, and the addresses that lack the default route that
 /// `active = "all"` needs.
-fn look_up_path_check_routes(core: &Core, config: &Config) -> Host {
+fn look_up_path_check_routes(holders: Holders<'_>, config: &Config) -> Host {
     let has_ring = |vip: &&config::Vip| {
         vip.active == Active::All
-            || core
-                .vip(vip.id)
+            || holders
+                .vips
+                .get(vip.id)
                 .is_some_and(|own| own.place_in_packet_passing_ring().next.is_some())
     };
     let vips = LazyCell::new(|| BTreeSet::from_iter(config.vip_addresses()));
@@ -534,7 +419,7 @@ fn look_up_path_check_routes(core: &Core, config: &Config) -> Host {
             if vip.active == Active::All && !has_default_route && !brings_route {
                 without_default_route.insert(ip);
             }
-            let members = core.members().iter().map(|(_, member)| member.address());
+            let members = holders.members.iter().map(|(_, member)| member.address());
             // The route to the VIP itself is local, so ask for the source address towards a
             // neighbouring address, the default route or another node instead.
             let address = match vip.announce {

@@ -4,8 +4,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::setup::example;
+use crate::setup::settings::core_settings;
 use chinthe_config::Config;
-use chinthe_core::{Core, EndpointId, Input, Output, ResolvedAddress, Time};
+use chinthe_core::{
+    AdminState, AgentAdvice, BackendLoads, Core, EndpointId, HealthInput, Input, MemberId, Output,
+    Override, OverrideStamp, OverrideTarget, OverrideValue, ResolvedAddress, Time,
+};
 
 fn address(host: u8) -> SocketAddr {
     ([192, 0, 2, host], 80).into()
@@ -13,7 +17,7 @@ fn address(host: u8) -> SocketAddr {
 
 /// The weights of the only service's targets, by the last byte of their addresses.
 fn weights(core: &Core, config: &Config) -> Vec<(u8, u16)> {
-    let pools = core.pools();
+    let pools = core.services().pools();
     let targets = pools[&config.services[0].id].targets.iter();
     let host = |address: SocketAddr| address.to_string().split(['.', ':']).nth(3)?.parse().ok();
     targets
@@ -47,13 +51,13 @@ fn one_backup_is_used_while_all_other_backends_are_down() {
         let backend = core.services()[0].backends()[usize::from(host) - 1].id();
         let address = Some(address(host));
         core.handle(
-            Input::HealthChecked {
+            Input::Health(HealthInput::HealthChecked {
                 age: Duration::ZERO,
                 backend,
                 address,
                 failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
                 is_extra: false,
-            },
+            }),
             Time::ZERO,
         );
         weights(&core, &config)
@@ -88,13 +92,13 @@ fn three_backends(options: &str, later: &str) -> (Config, Core) {
 fn check(core: &mut Core, host: u8, success: bool) {
     let backend = core.services()[0].backends()[usize::from(host) - 1].id();
     core.handle(
-        Input::HealthChecked {
+        Input::Health(HealthInput::HealthChecked {
             age: Duration::ZERO,
             backend,
             address: Some(address(host)),
             failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
             is_extra: false,
-        },
+        }),
         Time::ZERO,
     );
 }
@@ -102,17 +106,17 @@ fn check(core: &mut Core, host: u8, success: bool) {
 fn eject(core: &mut Core, host: u8) {
     let backend = core.services()[0].backends()[usize::from(host) - 1].id();
     core.handle(
-        Input::ConnectFailed {
+        Input::Health(HealthInput::ConnectFailed {
             backend,
             address: address(host),
-        },
+        }),
         Time::ZERO,
     );
 }
 
 /// The addresses that the proxy may give a new client.
 fn offered(core: &Core, config: &Config) -> Vec<SocketAddr> {
-    let pool = &core.pools()[&config.services[0].id];
+    let pool = &core.services().pools()[&config.services[0].id];
     pool.targets
         .iter()
         .chain(&pool.fallback)
@@ -147,7 +151,8 @@ fn a_sticky_client_waits_for_the_verdict_also_if_all_backends_have_limits() {
             three_backends(&format!("balance = '{balance}'"), ", max_connections = 9");
         check(&mut core, 1, false);
         assert!(
-            core.pools()
+            core.services()
+                .pools()
                 .values()
                 .all(|pool| !pool.verdict_time.is_zero())
         );
@@ -168,22 +173,26 @@ fn with_source_the_failure_of_one_server_changes_no_other_target() {
         address: address(host),
         share: 1,
     };
-    let lookup = Input::Resolved {
+    let lookup = Input::Health(HealthInput::Resolved {
         failure: None,
         backend: many,
         name: "many.example:80".into(),
         addresses: [1, 2, 3].map(resolved).into(),
-    };
-    let result = |backend, host, failure| Input::HealthChecked {
-        age: Duration::ZERO,
-        backend,
-        address: Some(address(host)),
-        failure,
-        is_extra: false,
+    });
+    let result = |backend, host, failure| {
+        Input::Health(HealthInput::HealthChecked {
+            age: Duration::ZERO,
+            backend,
+            address: Some(address(host)),
+            failure,
+            is_extra: false,
+        })
     };
     let mut targets_after = |input| {
         core.handle(input, Time::ZERO);
-        core.pools()[&config.services[0].id].targets.clone()
+        core.services().pools()[&config.services[0].id]
+            .targets
+            .clone()
     };
     targets_after(lookup);
     for host in [1, 2, 3] {
@@ -193,10 +202,10 @@ fn with_source_the_failure_of_one_server_changes_no_other_target() {
     let instances: Vec<_> = healthy.iter().map(|target| target.instance).collect();
     assert_eq!(instances, [0, 0, 0, 1]);
     assert_eq!(
-        targets_after(Input::ConnectFailed {
+        targets_after(Input::Health(HealthInput::ConnectFailed {
             backend: many,
             address: address(1)
-        }),
+        })),
         healthy
     );
     let refused = Some(chinthe_core::CheckFailure::Refused);
@@ -205,7 +214,12 @@ fn with_source_the_failure_of_one_server_changes_no_other_target() {
 
 /// The addresses of the endpoints whose connections are closed.
 fn closed_addresses(core: &Core) -> Vec<SocketAddr> {
-    let pool = core.pools().into_values().next().expect("a service");
+    let pool = core
+        .services()
+        .pools()
+        .into_values()
+        .next()
+        .expect("a service");
     let closed = pool
         .endpoints
         .iter()
@@ -231,17 +245,17 @@ fn two_backends_at_one_address_have_their_own_connections() {
             let address = Some(address(1));
             let failure = (!success).then_some(chinthe_core::CheckFailure::Refused);
             core.handle(
-                Input::HealthChecked {
+                Input::Health(HealthInput::HealthChecked {
                     age: Duration::ZERO,
                     backend,
                     address,
                     failure,
                     is_extra: false,
-                },
+                }),
                 Time::ZERO,
             );
         }
-        let pool = &core.pools()[&config.services[0].id];
+        let pool = &core.services().pools()[&config.services[0].id];
         let closes = |host, backend| {
             pool.closes_connections_in(pool.endpoint_state(EndpointId::new(address(host), backend)))
         };
@@ -268,13 +282,13 @@ fn connections_to_a_backend_that_is_down_are_closed_if_the_service_asks_for_it()
             let backend = core.services()[0].backends()[index].id();
             let address = Some(address(host));
             core.handle(
-                Input::HealthChecked {
+                Input::Health(HealthInput::HealthChecked {
                     age: Duration::ZERO,
                     backend,
                     address,
                     failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
                     is_extra: false,
-                },
+                }),
                 Time::ZERO,
             );
         }
@@ -301,13 +315,13 @@ fn connections_to_a_backup_are_closed_when_a_backend_before_it_returns() {
     ] {
         let backend = core.services()[0].backends()[usize::from(host) - 1].id();
         core.handle(
-            Input::HealthChecked {
+            Input::Health(HealthInput::HealthChecked {
                 age: Duration::ZERO,
                 backend,
                 address: Some(address(host)),
                 failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
                 is_extra: false,
-            },
+            }),
             Time::ZERO,
         );
         assert_eq!(
@@ -333,16 +347,20 @@ fn with_first_and_source_unchecked_backends_keep_their_places() {
         let backend = core.services()[0].backends()[2].id();
         let address = Some(address(3));
         core.handle(
-            Input::HealthChecked {
+            Input::Health(HealthInput::HealthChecked {
                 age: Duration::ZERO,
                 backend,
                 address,
                 failure: None,
                 is_extra: false,
-            },
+            }),
             Time::ZERO,
         );
-        let targets = core.pools().into_values().flat_map(|pool| pool.targets);
+        let targets = core
+            .services()
+            .pools()
+            .into_values()
+            .flat_map(|pool| pool.targets);
         assert_eq!(
             targets
                 .map(|target| target.is_unchecked)
@@ -363,13 +381,13 @@ fn backends_without_a_check_all_get_the_first_clients() {
     let backend = core.services()[0].backends()[1].id();
     let address = Some(address(2));
     core.handle(
-        Input::HealthChecked {
+        Input::Health(HealthInput::HealthChecked {
             age: Duration::ZERO,
             backend,
             address,
             failure: None,
             is_extra: false,
-        },
+        }),
         Time::ZERO,
     );
     assert_eq!(weights(&core, &config), [(1, 1), (2, 1)]);
@@ -387,13 +405,13 @@ fn the_addresses_of_a_name_share_the_weight_of_their_backend() {
     let mut check = |backend, host| {
         let address = Some(address(host));
         core.handle(
-            Input::HealthChecked {
+            Input::Health(HealthInput::HealthChecked {
                 age: Duration::ZERO,
                 backend,
                 address,
                 failure: None,
                 is_extra: false,
-            },
+            }),
             Time::ZERO,
         );
     };
@@ -408,24 +426,24 @@ fn the_addresses_of_a_name_share_the_weight_of_their_backend() {
     let name = "many.example:80".into();
     let addresses = vec![resolved(2), resolved(3), resolved(4)];
     core.handle(
-        Input::Resolved {
+        Input::Health(HealthInput::Resolved {
             failure: None,
             backend: many,
             name,
             addresses,
-        },
+        }),
         Time::ZERO,
     );
     for host in [2, 3, 4] {
         let address = Some(address(host));
         core.handle(
-            Input::HealthChecked {
+            Input::Health(HealthInput::HealthChecked {
                 age: Duration::ZERO,
                 backend: many,
                 address,
                 failure: None,
                 is_extra: false,
-            },
+            }),
             Time::ZERO,
         );
     }
@@ -452,13 +470,13 @@ fn the_share_of_a_backend_that_is_up_again_grows_during_its_slow_start() {
     ] {
         let address = Some(address(host));
         core.handle(
-            Input::HealthChecked {
+            Input::Health(HealthInput::HealthChecked {
                 age: Duration::ZERO,
                 backend,
                 address,
                 failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
                 is_extra: false,
-            },
+            }),
             Time::ZERO,
         );
     }
@@ -476,4 +494,96 @@ fn the_share_of_a_backend_that_is_up_again_grows_during_its_slow_start() {
     }
     assert_eq!((&shares[0], shares.len()), (&vec![(1, 240), (2, 24)], 10));
     assert_eq!(shares[9], [(1, 1), (2, 1)]);
+}
+
+/// A node without peers, and a service with one backend and these options.
+fn file_with_one_backend(name: &str, options: &str) -> String {
+    format!(
+        "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = '{name}'\nlisten = ['127.0.0.1:80']\n\
+         {options}\nbackend = [{{ name = 'one', address = '192.0.2.1:80' }}]"
+    )
+}
+
+/// Runs the core beside a proxy without clients, and returns the time afterwards.
+fn run_for(core: &mut Core, mut now: Time, duration: Duration) -> Time {
+    let end = now + duration;
+    while now < end {
+        now = core.next_deadline(now).max(now + Duration::from_millis(1));
+        core.decide(now);
+        while let Some(output) = core.poll_output() {
+            if output == Output::CountBackendLoads {
+                core.record(Input::BackendLoads(BackendLoads::new()), now);
+            }
+        }
+    }
+    now
+}
+
+#[test]
+fn a_node_gets_its_share_of_a_limit_that_only_an_agent_sets() {
+    let file = file_with_one_backend("db", "check = { agent_port = 9200 }");
+    let (config, _, mut core) = example::started(&file);
+    let service = config.services[0].id;
+    let backend = config.services[0].backends[0].id;
+    let listens = HealthInput::Listening {
+        service,
+        listening: true,
+    };
+    core.handle(Input::Health(listens), Time::ZERO);
+    check(&mut core, 1, true);
+    let mut now = Time::ZERO;
+    for limit in [None, Some(5), Some(2)] {
+        let report = HealthInput::AgentReported {
+            backend,
+            address: address(1),
+            advice: AgentAdvice {
+                max_connections: limit,
+                ..AgentAdvice::default()
+            },
+            failure: None,
+        };
+        core.handle(Input::Health(report), now);
+        now = run_for(&mut core, now, Duration::from_secs(3));
+        // The proxy would open no connection to a target that has a limit but no share.
+        let target = &core.services().pools()[&service].targets[0];
+        let share = core
+            .backend_shares()
+            .get(&EndpointId::new(address(1), backend));
+        assert_eq!(target.max_connections, limit.map(|limit| limit as usize));
+        assert_eq!(share.map(|share| share.places), limit);
+    }
+}
+
+#[test]
+fn a_drain_outlasts_a_time_with_its_service_disabled_but_not_the_removal_of_the_service() {
+    let file = file_with_one_backend("db", "");
+    for (meanwhile, expected) in [
+        (
+            file_with_one_backend("db", "enabled = false"),
+            AdminState::Drain,
+        ),
+        (file_with_one_backend("other", ""), AdminState::Ready),
+    ] {
+        let (_, identity, mut core) = example::started(&file);
+        let target = OverrideTarget::Backend {
+            service: "db".into(),
+            backend: "one".into(),
+        };
+        let entry = Override::new(
+            OverrideValue::State(AdminState::Drain),
+            OverrideStamp {
+                milliseconds: 1,
+                writer: MemberId(1),
+            },
+        );
+        core.handle(Input::Override { target, entry }, Time::ZERO);
+        let mut now = Time::ZERO;
+        for next in [&meanwhile, &file] {
+            let (config, ..) = example::started(next);
+            core.reload(core_settings(&config, &identity, &[0; 32]), now);
+            now = run_for(&mut core, now, Duration::from_secs(10));
+        }
+        let backend = &core.services()[0].backends()[0];
+        assert_eq!(backend.admin_state(), expected, "{meanwhile}");
+    }
 }

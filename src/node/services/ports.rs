@@ -216,6 +216,7 @@ impl PortLoadWatch {
                 service: name.clone(),
                 main_source: main_source(*id).map(|source| source.to_string()),
                 is_own_limit: *limit == ConnectionLimit::Service,
+                full_backends: None,
             });
         }
         let full: BTreeSet<_> = self.overflowed_at.keys().chain(&self.stalled).collect();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::settings::core_settings;
 use chinthe_config::{self as config, Config, Identity};
+use chinthe_core::VipInput;
 use chinthe_core::{Core, Input, LinkState, Mac, Time, ideal_guard_reply};
 
 /// The node `ha1` of the example configuration, right after its start.
@@ -30,11 +31,13 @@ pub(crate) fn holder() -> (Config, Identity, Core, Time) {
     ));
     let vip = core.vips()[0].id();
     core.handle(
-        Input::Link {
+        Input::Vip(
             vip,
-            state: LinkState::Up,
-            mac: Mac([2; 6]),
-        },
+            VipInput::Link {
+                state: LinkState::Up,
+                mac: Mac([2; 6]),
+            },
+        ),
         Time::ZERO,
     );
     let mut now = Time::ZERO;

@@ -95,11 +95,13 @@ pub(crate) fn configured_listeners(config: &Config) -> impl Iterator<Item = List
     config.services.iter().flat_map(|service| {
         let id = service.id;
         let transport = service.transport;
-        service.listeners.iter().map(move |&address| Listener {
-            service: id,
-            transport,
-            address,
-        })
+        service
+            .owned(&service.listeners)
+            .map(move |address| Listener {
+                service: id,
+                transport,
+                address,
+            })
     })
 }
 

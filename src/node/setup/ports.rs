@@ -57,7 +57,7 @@ pub(crate) fn probe_configured_ports<'a>(
 ) -> Vec<TriedPort<'a>> {
     let mut ports = Vec::new();
     for service in &config.services {
-        for &address in &service.listeners {
+        for address in service.owned(&service.listeners) {
             ports.push(TriedPort {
                 purpose: PortUse::Service(&service.name),
                 address,

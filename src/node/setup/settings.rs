@@ -59,6 +59,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         name: identity.name.clone(),
         address: identity.address,
         version: env!("CARGO_PKG_VERSION").into(),
+        kept_override_ends: 500,
         sync_timeout: match (config.cluster.seeds.is_empty(), expected_peers) {
             (true, 0) if config.vips.is_empty() => Duration::ZERO,
             // No peer is configured: this node is the only seed, or there is none. Wait a little
@@ -93,9 +94,10 @@ pub(super) fn configured_voters(config: &Config) -> Option<Voters> {
 }
 
 pub(crate) fn path_check_settings(service: &config::Service) -> Option<PathCheckSettings> {
-    service.path_check.then(|| PathCheckSettings {
-        listen: service.listen.clone(),
-        listeners: service.listeners.clone(),
+    let listen: Vec<_> = service.owned(&service.listen).collect();
+    (service.path_check && !listen.is_empty()).then(|| PathCheckSettings {
+        listen,
+        listeners: service.owned(&service.listeners).collect(),
         is_forwarded: service.forward == Forward::Kernel,
     })
 }

@@ -183,9 +183,9 @@ pub(crate) fn check_config_against_host(
         reduce_to_witness(config);
         Vec::new()
     } else {
-        find_and_check_vip_interfaces(config, &identity.name, before)?
+        find_vip_interfaces(config, &identity.name, before)?
     };
-    chinthe_health::read_client_certificates(config, open)?;
+    chinthe_health::read_tls_files(config, open)?;
     refuse_reload_if_kernel_cannot_forward(config, &identity.name, before)?;
     match before {
         NodeStateAtValidation::Stopped => {
@@ -224,13 +224,17 @@ fn check_ports_are_free(
     Ok(())
 }
 
-/// Checks the options `congestion_control` and `user`, which only a starting daemon can test,
-/// before it gives up its privileges. Returns the user that the daemon will run as.
-pub(crate) fn check_user_and_congestion_control(config: &Config) -> Result<User, Failure> {
-    if let Some(name) = &config.proxy.congestion_control {
-        chinthe_proxy::check_congestion_control(name)
-            .map_err(|error| congestion_control_unavailable_error(name, &error))?;
-    }
+/// Only a starting daemon can test this option, before it gives up its privileges.
+pub(crate) fn check_congestion_control(config: &Config) -> Result<(), Failure> {
+    let Some(name) = &config.proxy.congestion_control else {
+        return Ok(());
+    };
+    chinthe_proxy::check_congestion_control(name)
+        .map_err(|error| congestion_control_unavailable_error(name, &error))
+}
+
+/// The user that the daemon will run as.
+pub(crate) fn find_user(config: &Config) -> Result<User, Failure> {
     User::find(config.user.as_deref()).map_err(|error| user_lookup_error(config, &error))
 }
 
@@ -281,7 +285,7 @@ fn reduce_to_witness(config: &mut Config) {
     }
 }
 
-fn find_and_check_vip_interfaces(
+fn find_vip_interfaces(
     config: &Config,
     node: &str,
     before: NodeStateAtValidation<'_>,

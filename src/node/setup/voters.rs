@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::settings::configured_voters;
 use chinthe_config::{Config, Failure};
-use chinthe_core::{Core, KnownVoterLists, MemberId, Shortage, Time, VoterChangeError};
+use chinthe_core::{
+    Holders, KnownVoterLists, MemberId, Quorum, Shortage, SuccessionOrder, Time, VoterChangeError,
+};
 use chinthe_report::status::list;
 use chinthe_wire::member_id;
 
@@ -24,23 +26,28 @@ pub(crate) struct RunningVoters {
 }
 
 impl RunningVoters {
-    /// Collects the voting nodes of the running configuration and their present state. `None`
-    /// unless the node has `quorum = "majority"`.
-    pub(crate) fn from_running_node(config: &Config, core: &Core, now: Time) -> Option<Self> {
-        let lists = core.quorum()?.known_voter_lists(core.members(), now);
-        let spares = core.node_order(now);
-        let only_nodes = core.vips().iter().filter_map(|vip| {
-            let holder = core.holder(vip.id(), now)?;
+    /// Collects the voting nodes of the running configuration and their present state.
+    pub(crate) fn from_running_node(
+        config: &Config,
+        quorum: &Quorum,
+        holders: Holders<'_>,
+        spares: &SuccessionOrder<'_>,
+        now: Time,
+    ) -> Self {
+        let lists = quorum.known_voter_lists(holders.members, now);
+
+        let only_nodes = holders.vips.iter().filter_map(|vip| {
+            let holder = holders.of(vip.id(), now)?;
             let shortage = spares.check_served_without(vip.id(), &[holder]).err()?;
             // During a reload, the other nodes may have the new file already.
             let is_needed = !matches!(shortage, Shortage::NoMajority | Shortage::OtherFile);
             is_needed.then(|| (vip.name().to_owned(), holder))
         });
-        Some(Self {
+        Self {
             only_nodes: only_nodes.collect(),
             names: config.cluster.nodes.keys().cloned().collect(),
             lists,
-        })
+        }
     }
 
     /// Checks that the running node can safely switch to the voting nodes in `config`. Fails if the
@@ -147,8 +154,13 @@ mod tests {
     fn change_to(quorum: &str, nodes: &[u8]) -> Result<(), Failure> {
         let (before, _, core) = example::started(&file("majority", &[1, 2, 3]));
         let (after, ..) = example::started(&file(quorum, nodes));
-        let running = RunningVoters::from_running_node(&before, &core, Time::ZERO)
-            .expect("it has a majority");
+        let running = RunningVoters::from_running_node(
+            &before,
+            core.quorum().unwrap(),
+            core.holders(),
+            &core.node_order(Time::ZERO),
+            Time::ZERO,
+        );
         running.check_change(&after)
     }
 

@@ -17,6 +17,8 @@ use crate::background::admin_daemon::AdminDaemon;
 use crate::background::inbox::{DriverNotification, driver_inbox_channel};
 use crate::background::{self, BackgroundTaskInputs, BackgroundThread};
 use crate::cluster::adoption::KeepalivedAdoption;
+use crate::cluster::clock_offsets::{ClockStepWatch, wall_clock_unix_ms};
+use crate::driver::confirmations::PendingCommands;
 use crate::driver::health::HealthThread;
 use crate::driver::network::ClusterNetwork;
 use crate::driver::upgrade::Inheritance;
@@ -31,7 +33,8 @@ use crate::services::{Services, connection_log};
 use crate::setup::Node;
 use crate::setup::errors::{RunError, out_of_resources_at_start_error};
 use crate::setup::kernel::log_missing_features;
-use crate::setup::validation::check_user_and_congestion_control;
+use crate::setup::validation::{check_congestion_control, find_user};
+use crate::storage::{LastWrite, StateDirectory, Storage, StoredState};
 use crate::upgrade::{self, InheritedFromOldDaemon, OldDaemons, UpgradeLink, UpgradeMessage};
 use chinthe_config::identity::{Host as _, ThisHost};
 use chinthe_config::{self as config, Failure};
@@ -105,10 +108,16 @@ fn run_daemon(
     if let Some(old) = &inherited.predecessor {
         upgrade::check_same_peer_protocol_version(old.message_version)?;
     }
-    let (valid, has_crashed) = prepare::load_start_configuration(options, &launcher, &inherited)?;
+    let (valid, has_crashed) =
+        prepare::load_start_configuration(options, &launcher, &mut inherited)?;
     let config = &valid.node.config;
     let files = valid.files;
-    let user = check_user_and_congestion_control(config)?;
+    let moved_sockets = inherited.predecessor.as_ref().and_then(|old| old.sockets);
+    if let Some(sockets) = moved_sockets {
+        upgrade::check_room_for_connections(sockets, config)?;
+    }
+    check_congestion_control(config)?;
+    let user = find_user(config)?;
     let log = user.run_unprivileged(|| log::start(options.log));
     let (log, events) = log.map_err(|error| drop_privileges_error(&error))??;
     valid.log_warnings();
@@ -123,6 +132,19 @@ fn run_daemon(
     if old_daemon.is_none() && !has_crashed && !valid.interfaces.is_empty() {
         log_missing_features(config);
     }
+    let directory =
+        StateDirectory::from_environment(&valid.node.identity.name, &config.cluster.name);
+    if let Err(error) = directory.provide(user.ids()) {
+        // The status has a note if the node can't write there.
+        tracing::debug!(%error, "can't provide the state directory");
+    }
+    // A new daemon gets the overrides and the events from the old one.
+    let stored = if old_daemon.is_none() {
+        user.run_unprivileged(|| StoredState::read(&directory))
+            .map_err(|error| drop_privileges_error(&error))?
+    } else {
+        StoredState::default()
+    };
     let mut prepared =
         open_sockets_and_start_guard(valid, &launcher, &user, &mut inherited, has_crashed)?;
     if let Err(error) = clock::lock_memory() {
@@ -177,9 +199,15 @@ fn run_daemon(
         .is_some()
         .then(|| std::mem::take(&mut prepared.opened));
     let restored = has_crashed.then_some(files);
-    let (driver, background) =
-        start_threads_and_build_driver(prepared, options, &log, events, launcher, restored)
-            .map_err(|error| out_of_resources_at_start_error(&error))?;
+    let (driver, background, last_write) = start_parts(
+        prepared,
+        options,
+        (&log, events),
+        (directory, stored),
+        launcher,
+        restored,
+    )
+    .map_err(|error| out_of_resources_at_start_error(&error))?;
     clock::release_free_memory();
     let proxy = Arc::clone(&driver.services.proxy);
     if old_daemon.is_none() {
@@ -193,6 +221,11 @@ fn run_daemon(
             sockets: inherited.sockets,
             listeners,
             files,
+            has_connections_to_come: moved_sockets.is_some(),
+            verdict: inherited
+                .predecessor
+                .map(|old| old.file)
+                .unwrap_or_default(),
         });
     // The send fails only if the driver's thread could not drop its privileges. It has then ended,
     // and `join` returns that error.
@@ -201,23 +234,25 @@ fn run_daemon(
     let end = end.unwrap_or_else(|error| DriverExit::Stopped(Some(error), OldDaemons::default()));
 
     let has_stopped = matches!(end, DriverExit::Stopped(..));
-    let outcome =
-        match end {
-            DriverExit::Stopped(error, old_daemons) => {
-                drain_connections(&proxy, old_daemons);
-                drop(background);
-                error.map_or(Ok(()), Err)
-            }
-            DriverExit::Replaced(replaced) => replaced
-                .finish_connections(&proxy, background)
-                .map_err(|_| {
-                    Failure::new(
-                        "an old daemon cuts its connections, because the new one has ended",
-                        "the log shows why",
-                    )
-                }),
-            DriverExit::Unused => Ok(()),
-        };
+    // A new daemon writes only when this one has ceased to.
+    let last_write = if has_stopped {
+        Some(last_write)
+    } else {
+        last_write.finish();
+        None
+    };
+    let outcome = match end {
+        DriverExit::Stopped(error, old_daemons) => {
+            drain_connections(&proxy, old_daemons);
+            error.map_or(Ok(()), Err)
+        }
+        DriverExit::Replaced(replaced) => replaced.move_connections(&proxy),
+        DriverExit::Unused => Ok(()),
+    };
+    drop(background);
+    if let Some(last_write) = last_write {
+        last_write.finish();
+    }
     drop(proxy);
     if let Some(tracing) = tracing {
         tracing.finish();
@@ -234,10 +269,8 @@ fn drain_connections(proxy: &Proxy, mut old_daemons: OldDaemons) {
     proxy.close_listeners();
     old_daemons.close_udp_listeners();
     let deadline = clock::now() + DRAIN_TIMEOUT;
-    while clock::now() < deadline
-        && proxy.counters().proxied() + old_daemons.count_open_connections() > 0
-    {
-        old_daemons.read_reports_if_due(clock::now());
+    while clock::now() < deadline && proxy.counters().proxied() + old_daemons.count() > 0 {
+        old_daemons.poll(proxy, clock::now());
         std::thread::park_timeout(DRAIN_POLL);
     }
 }
@@ -245,18 +278,18 @@ fn drain_connections(proxy: &Proxy, mut old_daemons: OldDaemons) {
 /// Starts all threads of the daemon except that of the control loop, and builds the `Driver` that
 /// will run the loop. After a crash, `restored` is the digest of the last working configuration
 /// files, with which the daemon has restarted.
-fn start_threads_and_build_driver(
+fn start_parts(
     prepared: PreparedStart,
     options: &RunOptions,
-    log: &log::Log,
-    events: log::Events,
+    (log, events): (&log::Log, log::Events),
+    (directory, stored): (StateDirectory, StoredState),
     launcher: Arc<Launcher>,
     restored: Option<FilesDigest>,
-) -> io::Result<(Driver, BackgroundThread)> {
+) -> io::Result<(Driver, BackgroundThread, LastWrite)> {
     let PreparedStart {
         node,
         digest,
-        core,
+        mut core,
         peers,
         guard,
         opened,
@@ -286,7 +319,7 @@ fn start_threads_and_build_driver(
         .reconcile(opened, count_workers(&config.proxy), |_| false)
         .opened;
     let proxy = Proxy::start(
-        Plan::new(&config.services),
+        Plan::new(config),
         sockets,
         config.count_listeners(),
         config.proxy.clone(),
@@ -307,6 +340,14 @@ fn start_threads_and_build_driver(
         gossip.event_sender(),
         publish,
     );
+    if let Some(overrides) = stored.overrides {
+        core.load_overrides(overrides, clock::now(), wall_clock_unix_ms());
+    }
+    timeline.log.load(stored.events);
+    let sender = inbox_sender.clone();
+    let wake = move || sender.send(DriverNotification::Stored);
+    let (storage, last_write) =
+        Storage::start(directory, timeline.log.clone(), stored.damaged, wake)?;
     let network = ClusterNetwork::new(peers, gossip, &node, options.node.is_some());
 
     let sender = inbox_sender.clone();
@@ -321,6 +362,7 @@ fn start_threads_and_build_driver(
         timeline,
         tracing.clone(),
         summaries.subscribe(),
+        guard.keyring.ids(),
     )?;
     let observer = Arc::new(StatusObserver::new(
         report.status.subscribe(),
@@ -368,6 +410,9 @@ fn start_threads_and_build_driver(
         health,
         admin,
         report,
+        storage,
+        commands: PendingCommands::default(),
+        wall_clock: ClockStepWatch::default(),
         adoption: KeepalivedAdoption::default(),
         decisions: DecisionLog::default(),
         upgrade: None,
@@ -375,5 +420,5 @@ fn start_threads_and_build_driver(
         round: ControlLoopRound::default(),
         stop: None,
     };
-    Ok((driver, background))
+    Ok((driver, background, last_write))
 }

@@ -16,7 +16,7 @@ use crate::setup::listeners::{self, ListenerFailures, OpenedListeners};
 use crate::setup::ports::Ports;
 use crate::setup::settings::core_settings;
 use crate::setup::validation::{NodeStateAtValidation, ValidatedConfig, validate_config_files};
-use crate::upgrade::{AdminListeners, InheritedFromOldDaemon, SocketPurpose};
+use crate::upgrade::{AdminListeners, FileVerdict, InheritedFromOldDaemon, SocketPurpose};
 use chinthe_config::identity::ThisHost;
 use chinthe_config::{self as config, Config, Failure, Identity, Secret};
 use chinthe_core::{Core, Incarnation};
@@ -55,15 +55,16 @@ pub(super) struct PreparedStart {
 pub(super) fn load_start_configuration(
     options: &RunOptions,
     launcher: &Launcher,
-    inherited: &InheritedFromOldDaemon,
+    inherited: &mut InheritedFromOldDaemon,
 ) -> Result<(ValidatedConfig, bool), RunError> {
-    let (files, before) = if let Some(old) = &inherited.predecessor {
-        // In an upgrade, read the files here. The launcher may still be the earlier version, which
-        // might not understand the new file.
-        (
-            ConfigFiles::read(&options.config),
-            NodeStateAtValidation::Running(&old.running),
-        )
+    let of_upgrade = inherited
+        .predecessor
+        .as_mut()
+        .map(|old| choose_files_for_upgrade(options, launcher, &mut old.file))
+        .transpose()?;
+    let (files, before) = if let Some((files, old)) = of_upgrade.zip(inherited.predecessor.as_ref())
+    {
+        (files, NodeStateAtValidation::Running(&old.running))
     } else if let Some(files) = launcher
         .last_applied_config_files()
         .map_err(|error| launcher_config_read_error(&error))?
@@ -83,6 +84,35 @@ pub(super) fn load_start_configuration(
         before,
     )?;
     Ok((valid, matches!(before, NodeStateAtValidation::Crashed)))
+}
+
+/// The running files, unless the old daemon has accepted those on disk. Sets `verdict` to `Accepted`
+/// if it returns those on disk.
+fn choose_files_for_upgrade(
+    options: &RunOptions,
+    launcher: &Launcher,
+    verdict: &mut FileVerdict,
+) -> Result<ConfigFiles, Failure> {
+    // Read the files here. The launcher may still be the earlier version, which might not
+    // understand the new file.
+    let on_disk = ConfigFiles::read(&options.config);
+    if *verdict == FileVerdict::Accepted {
+        return Ok(on_disk);
+    }
+    let running = launcher
+        .last_applied_config_files()
+        .map_err(|error| launcher_config_read_error(&error))?;
+    // The operator may have edited the file because this version can't read the running one.
+    let is_edited_for_this_version = |running: &ConfigFiles| {
+        !matches!(verdict, FileVerdict::Refused(_)) && running.parse_config().is_err()
+    };
+    match running {
+        Some(running) if running != on_disk && !is_edited_for_this_version(&running) => Ok(running),
+        _ => {
+            *verdict = FileVerdict::Accepted;
+            Ok(on_disk)
+        }
+    }
 }
 
 /// Finds this node's name and address, and refuses a new name during an upgrade. `node` is the name
@@ -172,14 +202,16 @@ pub(super) fn open_sockets_and_start_guard(
         interfaces,
         identity,
         keyring,
-        &core,
+        core.node().timing,
         Arc::clone(launcher),
         instance,
     );
+    guard.invisible_in_secret = secrets[0].invisible_character();
     let (opened, mut failures) = if inherited.predecessor.is_none() {
-        guard
-            .start_first_guard(&mut core)
+        let started = guard
+            .start_first_guard(core.vips())
             .map_err(guard_start_failure)?;
+        core.record(started, clock::now());
         listeners::open_where_port_is_free(
             listeners::configured_listeners(config),
             &Ports::new(),

@@ -14,10 +14,9 @@ use crate::setup::ports::Ports;
 use crate::setup::validation::RunningNodeFacts;
 use chinthe_config::{self as config, Transport};
 use chinthe_core::{
-    AdminState, BackendId, CheckId, Core, Mac, PriorityContribution, ServiceId, Time, Verdict,
-    VipId,
+    AdminState, BackendId, CheckId, Mac, Observation, PriorityContribution, ServiceId, Time,
+    Verdict, VipId,
 };
-use chinthe_wire::member_id;
 
 /// A running node's state at one moment: its ports, services, backends, checks and VIPs. The trial
 /// of a new configuration file compares against it, to predict what would stop working.
@@ -36,12 +35,12 @@ pub struct Baseline {
     /// The configured ports that the node could not open after a crash.
     pub(super) missing_ports: Ports,
     /// The addresses and ports at which the node's services had a client in the last five minutes.
-    #[serde(default)]
     pub(super) used_ports: Ports,
     pub(super) services: Vec<RunningService>,
     pub(super) backends: Vec<(BackendId, RunningBackend)>,
-    /// The backends that an operator has taken out of service, with their configured addresses.
-    pub(super) drained: Vec<(BackendId, String)>,
+    /// The backends whose state or weight an operator has set, with their configured addresses.
+    #[serde(rename = "drained")]
+    pub(super) overridden: Vec<(BackendId, String)>,
     /// The current result of each `[[check]]`. A check that reads a file also has the number in
     /// that file, if there is one.
     pub(super) checks: Vec<(CheckId, Verdict, Option<i16>)>,
@@ -54,9 +53,10 @@ pub(super) struct RunningService {
     pub(super) id: ServiceId,
     pub(super) transport: Transport,
     pub(super) listen: Vec<SocketAddr>,
+    #[serde(default)]
+    pub(super) server_names: Vec<String>,
     pub(super) is_served: bool,
     /// Some of the clients that the service has admitted in the last five minutes.
-    #[serde(default)]
     pub(super) clients: Vec<IpAddr>,
 }
 
@@ -83,7 +83,7 @@ pub(super) struct RunningVip {
 
 impl Baseline {
     pub(crate) fn new(
-        core: &Core,
+        core: &Observation,
         node: &Node,
         running: RunningNodeFacts,
         missing_ports: Ports,
@@ -93,52 +93,61 @@ impl Baseline {
         let config = &node.config;
         let name = &node.identity.name;
         let mut backends = Vec::new();
-        let mut drained_ids = BTreeSet::new();
-        for service in core.services() {
-            for backend in service.backends() {
+        let mut overridden_ids = BTreeSet::new();
+        for (service, observed) in config.services.iter().zip(&core.services) {
+            for (configured, backend) in service.backends.iter().zip(&observed.backends) {
                 let state = RunningBackend {
-                    is_down: backend.verdict() == Verdict::Down,
-                    is_usable: backend.is_usable(),
-                    is_ready: backend.admin_state() == AdminState::Ready,
-                    weight: Some(backend.weight())
-                        .filter(|weight| *weight != backend.settings().weight),
+                    is_down: backend.verdict == Verdict::Down,
+                    is_usable: backend.is_usable,
+                    is_ready: backend.admin == AdminState::Ready,
+                    weight: Some(backend.weight).filter(|weight| *weight != configured.weight),
                 };
-                if !state.is_ready {
-                    drained_ids.insert(backend.id());
+                // An agent check can change the weight, too, and sets it again under a new name.
+                let (_, weight) = core.overrides.all.backend_state_and_weight(
+                    &service.name,
+                    &configured.name,
+                    now,
+                );
+                if !state.is_ready || weight.is_some() {
+                    overridden_ids.insert(backend.id);
                 }
-                backends.push((backend.id(), state));
+                backends.push((backend.id, state));
             }
         }
         let configured = config.services.iter().flat_map(|service| &service.backends);
-        let drained = configured.filter(|backend| drained_ids.contains(&backend.id));
-        let drained = drained
+        let overridden = configured.filter(|backend| overridden_ids.contains(&backend.id));
+        let overridden = overridden
             .map(|backend| (backend.id, backend.address.to_string()))
             .collect();
         let services = config.services.iter().map(|service| RunningService {
             id: service.id,
             transport: service.transport,
             listen: service.listen.clone(),
+            server_names: service.server_names.clone(),
             is_served: core
                 .service(service.id)
-                .is_some_and(|service| service.is_healthy() == Some(true)),
+                .is_some_and(|service| service.is_healthy == Some(true)),
             clients: history
                 .recent_clients(service.id)
                 .filter(|client| service.admits_directly(*client))
                 .collect(),
         });
         let checks = config.checks.iter().map(|check| {
-            let result = core.check_result(check.id);
+            let result = core
+                .checks
+                .get(&check.id)
+                .map(|check| check.result)
+                .unwrap_or_default();
             (check.id, result.verdict, result.number)
         });
-        let is_drained = core.overrides().node_state(name, now) != AdminState::Ready;
-        let vips = config.vips.iter().map(|vip| {
-            let fails = |track: &config::Track| {
-                core.tracked_contribution(vip.id, track.what)
-                    == Some(PriorityContribution::Ineligible)
-            };
-            let is_held_here = core.holder(vip.id, now) == Some(member_id(name));
-            let is_eligible = core.ineligibility(vip.id).is_none();
-            let has_other_cause = !is_eligible && !vip.track.iter().any(fails);
+        let is_drained = core.overrides.all.node_state(name, now) != AdminState::Ready;
+        let vips = config.vips.iter().zip(&core.vips).map(|(vip, observed)| {
+            let fails_track = observed
+                .contributions
+                .contains(&PriorityContribution::Ineligible);
+            let is_held_here = observed.holder == Some(core.node.id);
+            let is_eligible = observed.ineligibility.is_none();
+            let has_other_cause = !is_eligible && !fails_track;
             RunningVip {
                 id: vip.id,
                 addresses: vip.ips().collect(),
@@ -148,20 +157,21 @@ impl Baseline {
             }
         });
         let advertised = core
-            .members()
+            .cluster
+            .members
             .iter()
-            .flat_map(|(_, member)| member.advertisement().vips.iter());
+            .flat_map(|member| &member.advertisement.vips);
         Self {
             node: name.clone(),
             address: node.identity.address,
             digest: node.digest.clone(),
-            expected: roster::expected_nodes(core.roster()),
+            expected: roster::expected_nodes(&core.cluster.roster),
             running,
             missing_ports,
             used_ports: history.service_ports_with_recent_clients(),
             services: services.collect(),
             backends,
-            drained,
+            overridden,
             checks: checks.collect(),
             vips: vips.collect(),
             member_macs: advertised.map(|vip| vip.mac).collect(),

@@ -28,7 +28,6 @@ pub(crate) struct ClientHistory {
     tcp: BTreeMap<SocketAddr, Time>,
     udp: BTreeMap<SocketAddr, Time>,
     /// The addresses of each service's latest clients, each with the time of its last arrival.
-    #[serde(default)]
     clients: BTreeMap<ServiceId, BTreeMap<IpAddr, Time>>,
 }
 

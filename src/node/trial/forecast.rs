@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::addresses::UsedAddresses;
 use super::baseline::{Baseline, RunningBackend, RunningService};
+use super::server_names::lost_names_warning;
 use crate::cluster::reload_messages::{Finding, ReloadForecast};
 use crate::setup::ports::listen_addresses_overlap;
 use chinthe_config::interfaces::Interface;
@@ -14,13 +15,14 @@ use chinthe_config::{
     duration_text,
 };
 use chinthe_core::{
-    BackendId, CheckResult, CommandFailure, PriorityContribution, ReloadOutlook, ServiceId,
-    Tracked, Verdict, Weight,
+    BackendId, CheckFailure, CheckResult, CommandFailure, PriorityContribution, ReloadOutlook,
+    ServiceId, Tracked, Verdict, Weight,
 };
 use chinthe_health::trial::{Results, TIME_LIMIT};
 use chinthe_report::status::list;
 
 const BACKEND_HINT: &str = "compare `check` and `address` with what the backends serve";
+const NAME_HINT: &str = "check the name, and that the first server in /etc/resolv.conf answers: clients would fail until a slow lookup has ended";
 const CHECK_HINT: &str =
     "look at the check; a command runs as the daemon's user, without privileges";
 const TRACK_HINT: &str =
@@ -106,46 +108,12 @@ pub(super) fn predict_reload_effects(
 
 /// The services and the VIPs in the order of [`ReloadForecast::outlooks`], which is the same on all
 /// nodes.
-fn sorted_services_and_vips(config: &Config) -> (Vec<&Service>, Vec<&Vip>) {
+pub(super) fn sorted_services_and_vips(config: &Config) -> (Vec<&Service>, Vec<&Vip>) {
     let mut services = Vec::from_iter(&config.services);
     services.sort_by_key(|service| service.id);
     let mut vips = Vec::from_iter(&config.vips);
     vips.sort_by_key(|vip| vip.id);
     (services, vips)
-}
-
-impl ReloadForecast {
-    /// Adds to the forecast that the host's firewall would drop all clients of the `blocked`
-    /// services of `config`. The caller determines these services, because a daemon isn't allowed
-    /// to read the firewall's rules.
-    pub fn add_services_blocked_by_firewall(&mut self, config: &Config, blocked: &[ServiceId]) {
-        let mut outlooks: Vec<char> = self.outlooks.chars().collect();
-        let (services, vips) = sorted_services_and_vips(config);
-        outlooks.resize(
-            services.len() + vips.len(),
-            char::from(ReloadOutlook::Idle as u8),
-        );
-        for (subject, service) in services.into_iter().enumerate() {
-            if !blocked.contains(&service.id) {
-                continue;
-            }
-            if self.outlook_of_service_or_vip(subject) != Some(ReloadOutlook::Breaks) {
-                outlooks[subject] = char::from(ReloadOutlook::Loses as u8);
-            }
-            let failure = Failure::new(
-                format!(
-                    "with the new file, the firewall drops all clients of `{}`",
-                    service.name
-                ),
-                "first admit them with the commands above, on every node; only `chinthe apply` reads the firewalls of all nodes",
-            );
-            self.findings.push(Finding {
-                subject: Some(subject),
-                failure,
-            });
-        }
-        self.outlooks = outlooks.into_iter().collect();
-    }
 }
 
 fn predict_backends(
@@ -189,8 +157,8 @@ fn predict_backends(
 }
 
 /// Whether the health check of `backend` has reached the running proxy of a node instead of a
-/// server. That happens at a port that the new file leaves to a local program (`share_port`). Such
-/// a check passes only until the reload.
+/// server. That happens at the service's own port of a VIP, where connections would go in a
+/// circle. It also happens at a port that the new file leaves to a local program (`share_port`).
 fn is_backend_the_running_proxy(
     backend: &Backend,
     service: &Service,
@@ -200,6 +168,16 @@ fn is_backend_the_running_proxy(
     let Some(address) = backend.address.known() else {
         return false;
     };
+    let mut listen = service.listen.iter();
+    if listen.any(|at| listen_addresses_overlap(*at, address))
+        && config
+            .vips
+            .iter()
+            .flat_map(Vip::ips)
+            .any(|ip| ip == address.ip())
+    {
+        return true;
+    }
     let mut nodes = config.cluster.nodes.iter();
     let is_witness = nodes.any(|(name, ip)| *ip == address.ip() && config.cluster.is_witness(name));
     let mut shared_ports = service.shared_ports.iter();
@@ -237,12 +215,8 @@ impl ReloadPredictor<'_> {
             );
         }
         let is_served = self.is_service_served_now(service);
-        if backends.failures.is_empty() {
-            let message = format!("the file removes the last usable backend of `{name}`");
-            return (
-                ReloadOutlook::Idle,
-                is_served.then(|| Failure::new(message, "`chinthe status` lists the backends")),
-            );
+        if backends.failures.is_empty() && !is_served {
+            return (ReloadOutlook::Idle, None);
         }
         let stays_here = |vip: &Vip| {
             let is_tracked = vip
@@ -258,8 +232,18 @@ impl ReloadPredictor<'_> {
         } else {
             ReloadOutlook::Loses
         };
-        let message = format!("no backend of `{name}` is usable with the new file: {failures}");
-        (outlook, Some(Failure::new(message, BACKEND_HINT)))
+        let failure = if backends.failures.is_empty() {
+            let message = format!("the file removes the last usable backend of `{name}`");
+            Failure::new(message, "`chinthe status` lists the backends")
+        } else {
+            let message = format!("no backend of `{name}` is usable with the new file: {failures}");
+            let is_unresolved = |backend: &chinthe_config::Backend| {
+                self.results.backends.get(&backend.id) == Some(&Some(Err(CheckFailure::Resolve)))
+            };
+            let has_name = service.backends.iter().any(is_unresolved);
+            Failure::new(message, if has_name { NAME_HINT } else { BACKEND_HINT })
+        };
+        (outlook, Some(failure))
     }
 
     fn predict_vip(
@@ -323,6 +307,7 @@ impl ReloadPredictor<'_> {
         let has_its_clients = |old: &RunningService| {
             old.id == service.id
                 || old.transport == service.transport
+                    && old.server_names == service.server_names
                     && old.listen.iter().any(|at| listens_at(service, *at))
         };
         self.baseline
@@ -484,6 +469,8 @@ impl ReloadPredictor<'_> {
                 )));
             }
         }
+        let served = self.baseline.services.iter().filter(|old| old.is_served);
+        warnings.extend(served.filter_map(|old| lost_names_warning(old, config)));
         if config.cluster.needs_majority && self.baseline.running.voters.is_none() {
             warnings.push(Failure::new(
                 format!(
@@ -493,7 +480,6 @@ impl ReloadPredictor<'_> {
                 "choose a quiet time, because proxied connections can end",
             ));
         }
-        warnings.extend(self.renamed_drained_backend_warnings());
         warnings.extend(
             config
                 .services
@@ -558,33 +544,6 @@ impl ReloadPredictor<'_> {
         ))
     }
 
-    /// The warnings for drained backends that the new file renames. A drain applies to a backend's
-    /// name, so such a backend would get clients again.
-    fn renamed_drained_backend_warnings(&self) -> Vec<Failure> {
-        let services = &self.config.services;
-        let old_ids: BTreeSet<_> = self.baseline.backends.iter().map(|(id, _)| *id).collect();
-        let all = services.iter().flat_map(|service| &service.backends);
-        let new_ids: BTreeSet<_> = all.map(|backend| backend.id).collect();
-        let mut ended = Vec::from_iter(&self.baseline.drained);
-        ended.retain(|(id, _)| !new_ids.contains(id));
-        let mut warnings = Vec::new();
-        for service in services {
-            for backend in &service.backends {
-                let was_drained = ended
-                    .iter()
-                    .any(|(_, address)| *address == backend.address.to_string());
-                if was_drained && !old_ids.contains(&backend.id) {
-                    let name = format!("{}/{}", service.name, backend.name);
-                    warnings.push(Failure::new(
-                        format!("{} is out of service now, and gets clients again under its new name `{name}`", backend.address),
-                        format!("to keep it out, run `chinthe maint {name}` after the change"),
-                    ));
-                }
-            }
-        }
-        warnings
-    }
-
     fn warning_for_check(&self, check: &Check) -> Option<Failure> {
         let name = &check.name;
         match self.results.checks.get(&check.id)? {
@@ -640,4 +599,95 @@ fn client_facing_addresses(
         let addresses = ips.iter().map(|ip| SocketAddr::new(*ip, at.port()));
         addresses.filter(|address| listen_addresses_overlap(*at, *address))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::setup::validation::RunningNodeFacts;
+    use crate::setup::{Node, example};
+    use crate::trial::client_history::ClientHistory;
+    use crate::trial::firewall::FirewallEffects;
+    use ReloadOutlook::{Breaks, Idle, Loses, Serves};
+    use chinthe_core::{CheckFailure, Time};
+
+    const TRACKED: &str = "track = [{ service = 'web' }]";
+    const WEIGHTED: &str = "track = [{ service = 'web', weight = 20 }]";
+    const UNTRACKED: &str = "";
+
+    /// A node that serves a service with one backend at a VIP. `track` is a line of the VIP's table.
+    fn serving(track: &str, is_holder: bool) -> (Node, Baseline) {
+        let (config, identity, core) = example::started(&format!(
+            "[cluster]\nname = 'a'\nseeds = []\n\
+             [[vip]]\nname = 'vi_1'\naddress = '192.0.2.69'\ninterface = 'eth1'\n{track}\n\
+             [[service]]\nname = 'web'\nlisten = ['192.0.2.69:80']\n\
+             backend = [{{ name = 'one', address = '192.0.2.1:80' }}]\n"
+        ));
+        let node = Node {
+            config: config.into(),
+            identity,
+            digest: String::new(),
+        };
+        let mut baseline = Baseline::new(
+            &core.observe(Time::ZERO),
+            &node,
+            RunningNodeFacts::default(),
+            BTreeSet::new(),
+            &ClientHistory::default(),
+            Time::ZERO,
+        );
+        baseline.services[0].is_served = true;
+        baseline.vips[0].is_excluded = false;
+        baseline.vips[0].is_held_here = is_holder;
+        (node, baseline)
+    }
+
+    /// The outlooks of that service and of its VIP. `passes` is the trial's result for the backend.
+    fn outlooks(track: &str, is_holder: bool, passes: bool) -> [ReloadOutlook; 2] {
+        let (node, baseline) = serving(track, is_holder);
+        let result = passes.then_some(()).ok_or(CheckFailure::Refused);
+        let results = Results {
+            backends: [(node.config.services[0].backends[0].id, Some(result))].into(),
+            ..Results::default()
+        };
+        let used = UsedAddresses::new();
+        let forecast = predict_reload_effects(&node.config, &baseline, &results, &used, &[]);
+        [0, 1].map(|subject| forecast.outlook_of_service_or_vip(subject).unwrap())
+    }
+
+    #[test]
+    fn a_node_can_hold_a_vip_whose_tracked_service_passes_the_trial() {
+        for track in [TRACKED, WEIGHTED] {
+            assert_eq!(outlooks(track, true, true), [Serves, Serves], "{track}");
+        }
+    }
+
+    #[test]
+    fn a_tracked_service_that_fails_the_trial_costs_the_vip_unless_it_has_a_weight() {
+        assert_eq!(outlooks(TRACKED, true, false), [Loses, Loses]);
+        assert_eq!(outlooks(TRACKED, false, false), [Loses, Idle]);
+        assert_eq!(outlooks(WEIGHTED, true, false), [Loses, Serves]);
+    }
+
+    #[test]
+    fn a_service_that_fails_the_trial_breaks_on_the_holder_of_a_vip_that_does_not_track_it() {
+        assert_eq!(outlooks(UNTRACKED, true, false), [Breaks, Serves]);
+        assert_eq!(outlooks(UNTRACKED, false, false), [Loses, Serves]);
+    }
+
+    #[test]
+    fn a_firewall_that_would_block_a_service_counts_only_on_a_node_that_serves_it_now() {
+        for (is_served, outlook) in [(true, Loses), (false, Idle)] {
+            let (node, mut baseline) = serving(UNTRACKED, true);
+            baseline.services[0].is_served = is_served;
+            let effects = FirewallEffects {
+                blocked: vec![node.config.services[0].id],
+                opened: Vec::new(),
+            };
+            let mut forecast = ReloadForecast::default();
+            forecast.add_firewall_effects(&node.config, &baseline, &effects);
+            assert_eq!(forecast.outlook_of_service_or_vip(0), Some(outlook));
+            assert_eq!(forecast.findings.len(), usize::from(is_served));
+        }
+    }
 }

@@ -4,20 +4,25 @@
 //! | part | where | used by |
 //! |---|---|---|
 //! | the file alone | `chinthe_config::load` | `check`, and all below |
-//! | files, voters, interfaces, ports | `setup/validation.rs` | start, upgrade, and all below |
-//! | one run of the checks, and probes of new addresses | [`ConfigTrial::run_checks`], [`ConfigTrial::run_and_forecast`] | reload, `apply`, `doctor` |
-//! | the addresses and ports that the file removes although clients use them, and an `allow` that refuses all clients | `cutoff.rs` | reload, `apply`, `doctor` |
-//! | the firewall, which only root can read | [`ReloadForecast::add_services_blocked_by_firewall`] | the commands `reload` and `apply` |
+//! | files, voters, interfaces, ports | `setup/validation.rs` | start, and all below |
+//! | one run of the checks, and probes of new addresses | [`ConfigTrial::run_checks`], [`ConfigTrial::run_and_forecast`] | reload, upgrade, `apply`, `doctor` |
+//! | the addresses and ports that the file removes although clients use them, and an `allow` that refuses all clients | `cutoff.rs` | reload, upgrade, `apply`, `doctor` |
+//! | the backends that would lose an override by a new name | `renaming.rs` | the same |
+//! | the firewall, which a privileged process has to read | `firewall.rs` | reload, upgrade, `apply` |
 //!
-//! A reload runs the trial in the daemon. `doctor` and `apply` run it in their own process, because
-//! their file needn't be the daemon's. They get the [`Baseline`] from the daemon. The reload of `apply`
-//! then doesn't run the checks again.
+//! [`judge_forecasts`] gives the verdict for all of them. A reload and an upgrade run the trial in the
+//! daemon, which also asks the nodes that don't reload for their clients. `doctor` and `apply` run it
+//! in their own process, because their file needn't be the daemon's. They get the [`Baseline`] from
+//! the daemon. The reload of `apply` then doesn't run the checks again.
 
 mod addresses;
 mod baseline;
 mod client_history;
 mod cutoff;
+mod firewall;
 mod forecast;
+mod renaming;
+mod server_names;
 mod verdict;
 
 use std::collections::BTreeMap;
@@ -35,12 +40,15 @@ use chinthe_health::trial::Results;
 pub use self::addresses::{AddressUse, probe_address, probe_discard_port};
 pub use self::baseline::Baseline;
 pub(crate) use self::client_history::ClientHistory;
-pub use self::verdict::{Tolerance, judge_forecasts};
+pub(crate) use self::cutoff::{find_clients, find_cutoffs, list_removals};
+pub use self::firewall::FirewallEffects;
+pub(crate) use self::firewall::FirewallTrial;
+pub use self::verdict::judge_forecasts;
 pub use crate::cluster::reload_messages::{ExpectedNode, ReloadForecast};
 pub use crate::setup::ports::{PortState, PortUse, TriedPort};
 
 /// Fails if this host would refuse `config` at a start, or in a reload if there is a `baseline` of
-/// the running node. Also reads the client certificates that `config` names into it. The cluster's
+/// the running node. Also reads the TLS files that `config` names into it. The cluster's
 /// secret is not checked, because the daemon's environment can name another file for it.
 pub fn validate_config_on_host(
     config: &mut Config,
@@ -57,19 +65,10 @@ pub fn validate_config_on_host(
     });
     validation::check_config_against_host(config, identity, before, chinthe_config::files::open)?;
     if rustix::process::geteuid().is_root() {
-        validation::check_user_and_congestion_control(config)?;
+        validation::check_congestion_control(config)?;
+        validation::find_user(config)?;
     }
     Ok(())
-}
-
-/// The warning, if any, that `config` would cut off current clients, such as by removing an address
-/// or port in use. An upgrade uses only this part of the trial, and runs no checks.
-pub fn client_cutoff_warnings(config: &Config, baseline: &Baseline) -> Vec<Failure> {
-    let forecast = ReloadForecast {
-        cutoff: cutoff::error_if_config_cuts_off_clients(config, baseline),
-        ..ReloadForecast::default()
-    };
-    judge_forecasts(&[(&baseline.node, &forecast)], Tolerance::Removals).unwrap_or_default()
 }
 
 /// Tests whether each port that a node with `config` needs can be bound. Returns each port with its
@@ -169,16 +168,15 @@ impl ConfigTrial<'_> {
         results: &Results,
         used: &UsedAddresses,
     ) -> ReloadForecast {
-        ReloadForecast {
-            cutoff: cutoff::error_if_config_cuts_off_clients(self.config, baseline),
-            ..forecast::predict_reload_effects(
-                self.config,
-                baseline,
-                results,
-                used,
-                &interfaces::list(),
-            )
-        }
+        let Self { config, running } = self;
+        let mut forecast =
+            forecast::predict_reload_effects(config, baseline, results, used, &interfaces::list());
+        let removals = list_removals(config, running, baseline);
+        let clients = find_clients(&removals, baseline);
+        find_cutoffs(config, &removals, &baseline.node, &clients)
+            .chain(renaming::find_lost_override(config, baseline))
+            .for_each(|failure| forecast.add_cutoff(failure));
+        forecast
     }
 }
 

@@ -8,34 +8,12 @@ use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::ReloadOutlook;
 use chinthe_report::status::list;
 
-/// Which predicted effects of a new configuration file are accepted with a warning. All others make
-/// the change fail.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tolerance {
-    /// Accepts a file only if all clients would still be served.
-    Usual,
-    /// Also accepts a file that cuts clients off, such as by removing an address or port in use,
-    /// but not one that causes an outage. This is for SIGHUP and `upgrade`, which have no
-    /// `--force`.
-    Removals,
-    /// Accepts the file whatever the forecast is (`--force`). All findings are warnings.
-    Forced,
-}
-
-impl Tolerance {
-    /// The tolerance for a command with the option `--force`: `Forced` if the option is given,
-    /// otherwise `Usual`.
-    pub fn from_force_flag(force: bool) -> Self {
-        if force { Self::Forced } else { Self::Usual }
-    }
-}
-
 /// Decides whether to accept a new configuration file. Returns its warnings, or the errors if it
-/// would cause an outage or cut clients off and `tolerance` doesn't allow that. `forecasts` has
-/// each node's name and its forecast for that same file.
+/// would cause an outage or cut clients off without `force`. `forecasts` has each
+/// node's name and its forecast for that same file.
 pub fn judge_forecasts(
     forecasts: &[(&str, &ReloadForecast)],
-    tolerance: Tolerance,
+    force: bool,
 ) -> Result<Vec<Failure>, ErrorReport> {
     let subjects = forecasts
         .iter()
@@ -50,12 +28,7 @@ pub fn judge_forecasts(
     };
     let outages: BTreeSet<usize> = (0..subjects.unwrap_or(0)).filter(is_outage).collect();
     let cutoffs = merge_findings(forecasts, |forecast| forecast.cutoff.iter().collect());
-    let is_accepted = match tolerance {
-        Tolerance::Usual => outages.is_empty() && cutoffs.is_empty(),
-        Tolerance::Removals => outages.is_empty(),
-        Tolerance::Forced => true,
-    };
-    if is_accepted {
+    if force || outages.is_empty() && cutoffs.is_empty() {
         let others = merge_findings(forecasts, |forecast| {
             let findings = forecast.findings.iter();
             findings.map(|finding| &finding.failure).collect()
@@ -79,7 +52,7 @@ pub fn judge_forecasts(
         ));
     }
     Err(ErrorReport::from_iter(errors)
-        .with_hint("the file is refused because clients would fail; `--force` applies it anyway"))
+        .with_hint("the file is refused to protect the clients; `--force` applies it anyway, as in `chinthe reload --force`"))
 }
 
 /// Collects the findings that `select` returns for each node's forecast, and prefixes each message

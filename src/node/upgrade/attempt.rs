@@ -13,13 +13,14 @@ use socket2::{Socket, Type};
 use tokio::sync::oneshot;
 
 use super::{
-    HandoverSockets, PREPARE_TIMEOUT, Predecessor, SocketPurpose, UpgradeLink, UpgradeMessage,
-    upgrade_failure,
+    FileVerdict, HandoverSockets, PREPARE_TIMEOUT, Predecessor, SocketPurpose, UpgradeLink,
+    UpgradeMessage, upgrade_failure,
 };
-use chinthe_config::{ErrorReport, Transport};
+use chinthe_config::{ErrorReport, Failure, Transport};
 use chinthe_core::Time;
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
+use chinthe_proxy::HANDOVER_FORMAT;
 use chinthe_report::admin::ReloadResult;
 use chinthe_report::telemetry::VERSION;
 
@@ -45,6 +46,7 @@ pub(crate) enum NewDaemonReason {
     /// new daemon, and is `None` for an upgrade.
     Replace {
         changed: Option<Vec<String>>,
+        file: FileVerdict,
         requester: Requester,
     },
     /// The new daemon only tests whether it could start with the configuration files on disk, and
@@ -170,7 +172,11 @@ impl NewDaemon {
                     deadline,
                 )?;
             }
-            link.send_until(&UpgradeMessage::Prepare(predecessor), None, deadline)?;
+            link.send_until(
+                &UpgradeMessage::Prepare(Box::new(predecessor)),
+                None,
+                deadline,
+            )?;
             Ok((link.receive(deadline)?.0, link))
         };
         thread::Builder::new().name("upgrade".into()).spawn(|| {
@@ -180,10 +186,18 @@ impl NewDaemon {
                         version,
                         config,
                         message_version,
+                        handover_formats,
                     },
                     link,
                 ) => {
                     super::check_same_peer_protocol_version(message_version)?;
+                    if !handover_formats.contains(&HANDOVER_FORMAT) {
+                        return Err(Failure::new(
+                            format!("version {version} can't take the open connections over from version {VERSION}"),
+                            "the old daemon continues to serve. To switch anyway, drain this node and run `systemctl restart chinthe`",
+                        )
+                        .into());
+                    }
                     Ok(Self {
                         link,
                         version,

@@ -37,7 +37,7 @@ impl InheritedFromOldDaemon {
                     predecessor.running.ports = sockets.service_ports();
                     return Ok(Self {
                         sockets,
-                        predecessor: Some(predecessor),
+                        predecessor: Some(*predecessor),
                     });
                 }
                 _ => return Err(io::ErrorKind::InvalidData.into()),

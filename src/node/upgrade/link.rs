@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::SocketPurpose;
 use crate::setup::validation::RunningNodeFacts;
-use chinthe_core::{ServiceId, Time};
+use chinthe_core::Time;
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::channel::{Channel, Received, poll_with_timeout};
 use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
@@ -21,7 +21,6 @@ use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Predecessor {
     /// The version of the protocol between nodes that the old daemon uses.
-    #[serde(default)]
     pub(crate) message_version: u8,
     /// The name of the running node.
     pub(crate) node: String,
@@ -32,6 +31,25 @@ pub(crate) struct Predecessor {
     /// will not take over.
     pub(crate) is_trial: bool,
     pub(crate) running: RunningNodeFacts,
+    /// The number of sockets that the open connections have. `None` from a daemon of 0.7.0, which keeps
+    /// its connections.
+    pub(crate) sockets: Option<usize>,
+    #[serde(default)]
+    pub(crate) file: FileVerdict,
+}
+
+/// The old daemon's verdict on the configuration files on disk. Unless it has accepted them, the new
+/// daemon starts with the running configuration.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum FileVerdict {
+    Accepted,
+    /// The files would harm clients in this way.
+    Refused(String),
+    /// The old daemon finds this error. The new version may understand the files, so it reloads.
+    Invalid(String),
+    /// The new daemon reloads, and so gives the verdict itself.
+    #[default]
+    Untried,
 }
 
 /// A message between the old and the new daemon, during an upgrade and afterwards.
@@ -40,12 +58,14 @@ pub(crate) struct Predecessor {
 pub(crate) enum UpgradeMessage {
     /// Passes one socket, which is attached to the message, to the new daemon.
     Socket(SocketPurpose),
-    Prepare(Predecessor),
+    Prepare(Box<Predecessor>),
     Ready {
         version: String,
         config: String,
-        #[serde(default)]
         message_version: u8,
+        /// The formats of moved connections that the new daemon reads.
+        #[serde(default)]
+        handover_formats: Vec<u32>,
     },
     /// The new daemon can't start. The report has the lines for the operator: `error: …` and `hint:
     /// …`.
@@ -60,37 +80,20 @@ pub(crate) enum UpgradeMessage {
     State,
     Accepted,
     /// From the new daemon to the old one: it has taken over. With `has_forwarder` it runs a
-    /// forwarder process, which replaces the kernel's forwarding rules of the old one.
+    /// forwarder process, which replaces the kernel's forwarding rules of the old one. Attached is the
+    /// socket for the connections.
     Running {
         has_forwarder: bool,
     },
-    /// From a replaced daemon to the running one, in an attached memory file: for each service and
-    /// backend the open connections, and the bytes since the last such message.
-    Traffic,
-    /// From a replaced daemon to the running one, in an attached memory file: for each address of a
-    /// backend, how many clients it has there and how much of `max_connections` it reserves. It
-    /// precedes each `Traffic`. Version 0.6 doesn't send it.
-    Loads {
-        /// The timestamp of the last `Shares` message that the replaced daemon has applied. The
-        /// running daemon ignores loads from before its latest `Shares`.
-        shares_of: Time,
-    },
-    /// From the running daemon to a replaced one, in an attached memory file: how much of each
-    /// backend's `max_connections` the replaced daemon may use. The field is the time of sending,
-    /// which `Loads` echoes.
-    Shares(Time),
-    /// From the running daemon to a replaced one, in an attached memory file: the backends that may
-    /// currently get new connections, for each service.
+    /// To an old daemon of 0.7.0, in an attached memory file: the backends that may currently get new
+    /// connections, for each service.
     Pools,
-    /// Orders a replaced daemon to cut the connections of clients that connected to these
+    /// Orders an old daemon of 0.7.0 to cut the connections of clients that connected to these
     /// addresses, which this machine no longer has.
     Abandon(Vec<IpAddr>),
-    /// Orders a replaced daemon to close the UDP listeners that it has kept to send replies to its
+    /// Orders an old daemon of 0.7.0 to close the UDP listeners that it has kept to send replies to its
     /// clients.
     CloseUdpListeners,
-    /// Orders a replaced daemon to write the open connections of one service, or of all, to the
-    /// attached socket. Each connection is a line of JSON.
-    List(Option<ServiceId>),
 }
 
 /// One end of the connection between an old daemon and a new one.
@@ -120,7 +123,7 @@ impl UpgradeLink {
         self.send_until(message, Some(to_memory_file(content)?.as_fd()), Time::ZERO)
     }
 
-    pub(super) fn send_until(
+    pub(crate) fn send_until(
         &self,
         message: &UpgradeMessage,
         attached: Option<BorrowedFd<'_>>,

@@ -7,13 +7,16 @@
 //!                         <── Ready, or Failed ───
 //!   decides nothing       ── Offer, State ──────>  is too late: sends `Ready` again, while the old daemon works as usual
 //!                         <── Accepted ───────────  from here on there is no way back
-//!                         <── Running ────────────  a new guard inherits the holds; accepts clients
-//!   closes its listeners  ── Connections ───────>  counts them as its own
-//!   ends with its last connection
+//!                         <── Running ────────────  a new guard inherits the holds
+//!   still serves clients  ── connections ───────>  continues them
+//!   ends                                          accepts clients
 //! ```
 //!
 //! The new daemon sends nothing to the network before `Accepted`. If it fails until then, the old
 //! one continues. The other nodes see the same incarnation, terms and grants before and after.
+//!
+//! The connections move only after `Running`, in small batches; `chinthe_proxy` describes that. A daemon
+//! of 0.7.0 keeps its connections instead (`old_daemons`).
 //!
 //! Between its `State` and the answer, the old daemon must decide nothing: the state would be out
 //! of date, and both daemons would use the same sequence numbers. So an offer lasts only some
@@ -24,6 +27,7 @@
 
 mod admin_listeners;
 mod attempt;
+mod connections;
 mod inherited;
 mod link;
 mod old_daemons;
@@ -36,9 +40,12 @@ use chinthe_config::Failure;
 
 pub(crate) use self::admin_listeners::{AdminListeners, check_admin_node_port_is_free};
 pub(crate) use self::attempt::{NewDaemon, NewDaemonReason, Requester, UpgradeAttempt};
+pub(crate) use self::connections::{
+    IncomingConnections, ReplacedDaemon, await_running, check_room_for_connections,
+};
 pub(crate) use self::inherited::InheritedFromOldDaemon;
-pub(crate) use self::link::{Predecessor, UpgradeLink, UpgradeMessage};
-pub(crate) use self::old_daemons::{OldDaemons, ReplacedDaemon, read_connection_list};
+pub(crate) use self::link::{FileVerdict, Predecessor, UpgradeLink, UpgradeMessage};
+pub(crate) use self::old_daemons::OldDaemons;
 pub(crate) use self::sockets::{HandoverSockets, SocketPurpose};
 
 /// How long a new daemon may take to become ready in an upgrade. This is shorter than the time that

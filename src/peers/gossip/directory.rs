@@ -10,6 +10,7 @@ use std::sync::Arc;
 use chitchat::{ChitchatId, NodeState};
 
 use chinthe_config as config;
+use chinthe_core::MAX_TABLE_ENTRIES;
 
 /// The key of a node's state. A node has the value `left` before it stops, and another value while
 /// it runs.
@@ -33,7 +34,7 @@ pub struct Entry {
     /// The node has sent heartbeats lately, to this node or to others. A hint that is several
     /// seconds old.
     pub live: bool,
-    /// What the node publishes: at most 256 keys and 160 KiB of printable ASCII. Copies of the
+    /// What the node publishes: printable ASCII, within limits. Copies of the
     /// directory share the values.
     pub values: Arc<BTreeMap<String, String>>,
 }
@@ -46,10 +47,11 @@ impl Entry {
 }
 
 pub(super) const MAX_MEMBERS: usize = config::MAX_NODES;
-/// No key belongs to a service or a VIP. The largest cluster with all overrides needs about 200.
-const MAX_KEYS: usize = 256;
-/// Of one member's keys and values, in bytes.
-pub(super) const MAX_VALUES_SIZE: usize = 160 * 1024;
+/// Each override has a key. No key belongs to a service or a VIP, so the largest cluster needs about
+/// 200 others.
+const MAX_KEYS: usize = 256 + MAX_TABLE_ENTRIES;
+/// Of one member's keys and values, in bytes. An override has about 250, and 1,000 at most.
+pub(super) const MAX_VALUES_SIZE: usize = 160 * 1024 + 1000 * MAX_TABLE_ENTRIES;
 const MAX_KEY_LENGTH: usize = 160;
 /// The longest value of a key, in bytes: the health views have a letter for each backend.
 pub const MAX_VALUE_LENGTH: usize = config::MAX_BACKENDS;
@@ -58,9 +60,9 @@ pub const MAX_VALUE_LENGTH: usize = config::MAX_BACKENDS;
 pub(super) const MAX_GENERATION: u64 = 253_402_300_799_999;
 
 /// The keys that nodes publish (`node::gossip_keys`). A key with a slash is a prefix.
-const KEYS: [&str; 17] = [
+const KEYS: [&str; 20] = [
     STATE, "addr", "cfg", "chk", "num", "sec", "off/", "orph", "t0", "out", "rl", "rl/", "h",
-    "adm/", "pb/", "work/", "ev",
+    "adm/", "pb/", "work/", "ev", "many", "ov/", "ovs",
 ];
 
 pub(super) fn is_valid_key(key: &str) -> bool {

@@ -159,8 +159,7 @@ pub struct EventSender {
 }
 
 impl EventSender {
-    /// Sends a message of at most 64 KiB to each recipient. A node of version 0.6.0 would report it
-    /// as malformed.
+    /// Sends a message of at most 64 KiB to each recipient.
     pub fn send(&self, message: &[u8], recipients: &[SocketAddr]) {
         let own = *self.address.borrow();
         if let Some(bytes) = codec::encode_events(message) {

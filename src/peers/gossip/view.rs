@@ -45,6 +45,8 @@ const MAX_VERSION: u64 = 1 << 62;
 /// Each member with some earlier instances, which chitchat removes after a minute. Each restart
 /// and upgrade adds one.
 const MAX_INSTANCES: usize = 8 * MAX_MEMBERS;
+/// Of all members' keys and values, in bytes. 64 nodes with 1,000 overrides have about half of it.
+const MAX_TOTAL_SIZE: usize = 16 * MAX_VALUES_SIZE;
 
 impl View {
     /// `published` are this node's values. Members that were live in the directory `before` have
@@ -124,8 +126,7 @@ impl View {
             own_values: check_own_values(chitchat, published),
             namesakes,
             is_cluster_full,
-            is_too_large: chitchat.node_states().len() > MAX_INSTANCES
-                || size > MAX_MEMBERS * MAX_VALUES_SIZE,
+            is_too_large: chitchat.node_states().len() > MAX_INSTANCES || size > MAX_TOTAL_SIZE,
         }
     }
 }

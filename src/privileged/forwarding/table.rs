@@ -469,7 +469,11 @@ fn add_frontend_dnat_rules(batch: &mut NftBatch, frontend: &Frontend) {
             to.clone()
                 .with_comment("ct event: only ASSURED and DESTROY; numgen mod 1 is a constant"),
         ),
-        ("to_backend_from_here", to),
+        // A former holder still has the address, but sends its own clients to the holder.
+        (
+            "to_backend_from_here",
+            to.meta_is(Meta::OutputInterface, &padded_interface_name("lo")),
+        ),
     ];
     for (chain, rule) in rules {
         if !turns.is_empty() {

@@ -32,6 +32,8 @@
 //! | `kernel` | netlink requests for interfaces, addresses and routes |
 //! | `reporter` | the reports to the daemon |
 //! | `interfaces` | the VIPs' interfaces, with their sockets for ARP, ND and ICMP |
+//! | `nft_tables` | the names of the nftables tables, and their keeper |
+//! | `part` | the shape that all parts of the loop have |
 //! | `firewall` | the nftables tables: fence, ring, spreading and shared ports |
 //! | `addresses` | leases, routes and the tunnel |
 //! | `network` | announcements, probes and resignations |
@@ -45,6 +47,10 @@ mod kernel;
 mod reporter;
 
 mod interfaces;
+
+mod nft_tables;
+
+mod part;
 
 pub(crate) mod firewall;
 

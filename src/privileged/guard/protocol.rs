@@ -170,6 +170,7 @@ mod tests {
                     next: Some(Mac::default()),
                     steps: Ring::MAX_STEPS,
                     is_in_doubt: false,
+                    shares_new_clients: false,
                 },
                 peer: Some(Mac::default()),
                 routed_until: Some(Time::from_nanos(u64::MAX)),

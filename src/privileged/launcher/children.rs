@@ -82,6 +82,7 @@ impl HelperProcesses {
     pub(super) async fn clean_up_after_daemon_exit(&mut self) {
         self.kill_all_with_role(Role::NewDaemon);
         self.kill_all_with_role(Role::OldDaemon);
+        self.kill_all_with_role(Role::FirewallTrial);
         let deadline = Instant::now() + GUARD_TIMEOUT;
         let is_awaited = |(role, _): &(Role, Child)| {
             matches!(role, Role::Guard | Role::NewDaemon | Role::OldDaemon)

@@ -37,7 +37,6 @@ pub struct ConfigFiles {
     /// The interfaces that were detected for VIPs without `vip.interface` when the files were read.
     /// They are stored because launcher and daemon have to agree on them, even after a link has
     /// lost its address.
-    #[serde(default)]
     interfaces: BTreeMap<String, String>,
 }
 
@@ -161,8 +160,8 @@ impl FileCopy {
 
 fn files_referenced_by_config(config: &mut Config) -> Vec<PathBuf> {
     let of_checks: BTreeSet<PathBuf> = config
-        .client_certificates()
-        .flat_map(|client| client.files.clone())
+        .tls_of_checks()
+        .flat_map(|tls| tls.files().cloned())
         .collect();
     let secret = config::secret_path(config);
     let tls_files = config
@@ -217,6 +216,14 @@ impl ConfigFileStore {
 
     pub(super) fn last_applied_files(&self) -> Option<&ConfigFiles> {
         self.working.as_ref().map(|stored| &stored.files)
+    }
+
+    /// The files with this digest, if the launcher has read them.
+    pub(super) fn find(&self, digest: FilesDigest) -> Option<&ConfigFiles> {
+        let stored = self.candidates.iter().rev().chain(&self.working);
+        stored
+            .map(|stored| &stored.files)
+            .find(|files| files.digest() == digest)
     }
 
     /// Records that the daemon runs with the version of the configuration files that has this

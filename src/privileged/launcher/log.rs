@@ -26,7 +26,7 @@ pub(crate) fn warn(message: impl Display) {
 /// reader of the pipe has stopped, because the process must continue.
 fn write_line(line: &str) {
     let log = io::stderr();
-    let line = with_priorities_if_journal(line);
+    let line = with_priorities_if_journal(&chinthe_config::printable_lines(line));
     if poll(
         &mut [PollFd::new(&log, PollFlags::OUT)],
         Some(&Timespec::default()),

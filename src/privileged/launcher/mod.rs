@@ -8,8 +8,8 @@
 //! ```
 //!
 //! The launcher reads nothing from the network. It starts another daemon if one is killed, and does
-//! for the daemon what needs privileges: start a guard, listen on a port below 1024, and read the
-//! configuration. After a crash the next daemon gets the [`files`] with which the last one ran.
+//! for the daemon what needs privileges: start a guard, listen on a port below 1024, read the
+//! configuration, and compare a new one with the firewall. After a crash the next daemon gets the [`files`] with which the last one ran.
 //! When the launcher dies, the kernel kills the daemon, and the guard removes the VIPs.
 //!
 //! The launcher treats the daemon as hostile. It does only what the configuration names, and sends
@@ -68,8 +68,10 @@ pub enum Role {
     Forwarder,
     /// A daemon that is starting, in order to replace the running one.
     NewDaemon,
-    /// A daemon that was replaced, and finishes its open connections.
+    /// A daemon that was replaced, and still has open connections.
     OldDaemon,
+    /// A short-lived process that compares the firewall's rules with a new configuration.
+    FirewallTrial,
 }
 
 impl Role {
@@ -79,6 +81,7 @@ impl Role {
             Self::Guard => "guard",
             Self::Forwarder => "forwarder",
             Self::NewDaemon | Self::OldDaemon => "daemon",
+            Self::FirewallTrial => "firewall-trial",
         }
     }
 }
@@ -115,6 +118,8 @@ pub enum Request {
     KeepFiles(FilesDigest),
     /// Reply with the configuration files with which the last daemon ran, if there was one.
     WorkingFiles,
+    /// Start a firewall trial for the files with this digest. It writes to the attached socket.
+    TryFirewall(FilesDigest),
 }
 
 /// Sets `IP_TRANSPARENT`, which needs `CAP_NET_ADMIN` and also works on IPv6 sockets. Accepted
@@ -196,6 +201,17 @@ impl Launcher {
     /// installed binary, otherwise the running one.
     pub fn start_new_daemon(&self, upgrade: bool, socket: BorrowedFd<'_>) -> io::Result<()> {
         self.send(&Request::StartNewDaemon { upgrade }, Some(socket))
+    }
+
+    /// Makes the launcher start the process that compares the firewall's rules with the files that
+    /// have this digest, and writes the result to `socket`. If the start fails, the launcher closes
+    /// the socket.
+    pub fn start_firewall_trial(
+        &self,
+        files: FilesDigest,
+        socket: BorrowedFd<'_>,
+    ) -> io::Result<()> {
+        self.send(&Request::TryFirewall(files), Some(socket))
     }
 
     /// Tells the launcher that this new daemon is now the running one, which gets the signals and

@@ -278,8 +278,7 @@ mod tests {
         let output = User::default().run_unprivileged(run).unwrap();
         std::fs::remove_file(&program).unwrap();
         if let Err(error) = marked {
-            println!("skipped: can't give a file a capability: {error}");
-            return;
+            return crate::skip::skip(&format!("can't give a file a capability: {error}"));
         }
         let status = String::from_utf8(output.unwrap().stdout).unwrap();
         assert!(status.contains("CapPrm:\t0000000000000000"), "{status}");

@@ -37,6 +37,9 @@ use chinthe_wire::vrrp;
 const SHORT_LIFE: Duration = Duration::from_secs(10);
 /// The pause before a restart of a daemon that has died within `SHORT_LIFE`.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// The time that a daemon gets after a second signal to reset the clients that wait for data. Its
+/// death would send them an end of stream, which looks like a complete reply.
+const RESET_TIME: Duration = Duration::from_millis(200);
 /// The maximum number of guard processes at the same time, and likewise of forwarder processes. All
 /// but the newest one are about to end.
 const MAX_HELPERS: usize = 8;
@@ -220,6 +223,12 @@ impl LauncherProcess {
     fn forward_signal_to_daemon(&mut self, signal: Signal, daemon: Child) {
         if signal == Signal::TERM && std::mem::replace(&mut self.is_stopping, true) {
             log::warn("second signal: stopping without a handover");
+            daemon.signal(signal);
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the daemon may hang, and then tells nothing"
+            )]
+            std::thread::sleep(RESET_TIME);
             daemon.signal(Signal::KILL);
         } else {
             daemon.signal(signal);
@@ -243,6 +252,26 @@ impl LauncherProcess {
         if role == Role::Forwarder {
             self.forwarder = Some(channel);
         }
+        Ok(())
+    }
+
+    /// Starts a firewall trial. Its only input are the launcher's own copies of the running files and
+    /// of the new ones, so the daemon can't make it read anything else.
+    fn start_firewall_trial(
+        &mut self,
+        new: FilesDigest,
+        output: Option<OwnedFd>,
+    ) -> io::Result<()> {
+        let output = require_unix_socket(output)?;
+        let files = self.files.last_applied_files().zip(self.files.find(new));
+        let role = Role::FirewallTrial;
+        let Some(files) = files.filter(|_| self.helpers.count(role) < MAX_HELPERS) else {
+            return Err(permission_denied_error());
+        };
+        let input = to_memory_file(&files)?;
+        let mut command = self.program.command(role.subcommand_name(), input.into());
+        command.args(env::args_os().skip(2)).stdout(output);
+        self.helpers.add(role, Child::start(&mut command)?);
         Ok(())
     }
 
@@ -393,6 +422,12 @@ impl LauncherProcess {
                         "can't start `{}`: {error}",
                         self.installed.display()
                     ));
+                }
+                return;
+            }
+            Request::TryFirewall(files) => {
+                if let Err(error) = self.start_firewall_trial(files, attached) {
+                    log::error(format!("can't start a firewall trial: {error}"));
                 }
                 return;
             }

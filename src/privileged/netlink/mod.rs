@@ -23,7 +23,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
-use rtnetlink::packet_core::{NLMSG_DONE, NLMSG_ERROR};
+use rtnetlink::packet_core::{NLM_F_DUMP_INTR, NLMSG_DONE, NLMSG_ERROR};
 use rustix::io::Errno;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::sockopt::{
@@ -64,6 +64,8 @@ pub(crate) struct Reply {
     /// The messages that the request asked for, without their headers.
     content: Vec<Vec<u8>>,
     is_acknowledged: bool,
+    /// The kernel's table has changed during the dump, which may therefore lack entries.
+    is_interrupted: bool,
 }
 
 impl Reply {
@@ -79,6 +81,7 @@ impl Reply {
     /// acknowledgement, and content.
     fn add(&mut self, packet: &[u8]) {
         for message in messages(packet) {
+            self.is_interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
             let code = message
                 .body
                 .first_chunk()
@@ -112,6 +115,23 @@ pub(crate) fn request_first_messages(
     request: &[u8],
     limit: usize,
 ) -> io::Result<Reply> {
+    repeat_interrupted_dump(|| request_once(socket, request, limit))
+}
+
+/// A table that changes all the time gives its last dump. Its events then cause another one.
+fn repeat_interrupted_dump(mut request: impl FnMut() -> io::Result<Reply>) -> io::Result<Reply> {
+    const REPETITIONS: usize = 5;
+    let mut reply = request()?;
+    for _ in 0..REPETITIONS {
+        if !(reply.is_interrupted && reply.is_acknowledged) {
+            break;
+        }
+        reply = request()?;
+    }
+    Ok(reply)
+}
+
+fn request_once(socket: &OwnedFd, request: &[u8], limit: usize) -> io::Result<Reply> {
     sendto(
         socket,
         request,
@@ -211,6 +231,7 @@ pub(crate) fn open_socket(protocol: Option<Protocol>, groups: u32) -> io::Result
 /// A message from the kernel.
 pub(crate) struct Message<'a> {
     pub(crate) kind: u16,
+    flags: u16,
     /// The sequence number of the request that this message answers.
     sequence: u32,
     /// The netlink port id of the socket whose request has caused this message.
@@ -230,6 +251,7 @@ pub(crate) fn messages(packet: &[u8]) -> impl Iterator<Item = Message<'_>> {
         let kind = u16::from_ne_bytes([rest[4], rest[5]]);
         let message = Message {
             kind,
+            flags: u16::from_ne_bytes([rest[6], rest[7]]),
             sequence: number(rest, 8)?,
             port: number(rest, 12)?,
             body,
@@ -272,6 +294,24 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn an_interrupted_dump_is_repeated_but_not_without_end() {
+        for (interrupted, expected) in [(0, 1), (2, 3), (99, 6)] {
+            let mut dumps = 0;
+            let reply = repeat_interrupted_dump(|| {
+                dumps += 1;
+                let mut entry = from_kernel(20, 1, 0, &[dumps; 4]);
+                if dumps <= interrupted {
+                    entry[6..8].copy_from_slice(&NLM_F_DUMP_INTR.to_ne_bytes());
+                }
+                let mut reply = Reply::default();
+                reply.add(&[entry, from_kernel(NLMSG_DONE, 1, 0, &[0; 4])].concat());
+                Ok(reply)
+            });
+            assert_eq!(reply.unwrap().into_result().unwrap(), [[expected; 4]]);
+        }
+    }
 
     #[test]
     fn an_answer_has_an_error_for_each_refused_message() {

@@ -124,13 +124,3 @@ impl PendingReply {
 fn queue_full_error() -> io::Error {
     io::Error::other("too many requests wait for the kernel")
 }
-
-/// Waits for the result of a task, and then forgets the task. Never returns if there is none.
-pub(crate) async fn await_optional_task<T>(task: &mut Option<tokio::task::JoinHandle<T>>) -> T {
-    let Some(running) = task else {
-        return std::future::pending().await;
-    };
-    let result = running.await;
-    *task = None;
-    result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
-}

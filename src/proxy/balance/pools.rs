@@ -8,11 +8,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::{cycle, hash};
-use crate::counters::unanswered::UnansweredStreaks;
+use crate::counters::unanswered::{SharedUnansweredStreak, UnansweredStreaks};
 use crate::limits::load::{BackendPermit, TargetLoad};
+use crate::model::clock::now;
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
-use chinthe_core::{Balance, EndpointId, EndpointState, Pool, PoolTarget, Time};
+use chinthe_core::{BackendId, Balance, EndpointId, EndpointState, Pool, PoolTarget, Time};
 
 /// The addresses of a pool in the order in which they get connections in turn. After the last one,
 /// the first one follows.
@@ -58,6 +59,8 @@ pub(crate) struct BalancedPool {
     pool: Pool,
     /// The pool's `targets`, and then its `fallback`.
     targets: Vec<(PoolTarget, Arc<TargetLoad>)>,
+    /// The streak of each of the pool's `targets`. Empty if silent targets keep their share.
+    streaks: Vec<Arc<SharedUnansweredStreak>>,
     /// Indexes into `targets`, in the order in which connections use them.
     cycle: Vec<usize>,
     /// Where the next search for a target begins: behind the result of the last one. A search that
@@ -80,6 +83,8 @@ pub(crate) struct Criteria {
     pub(crate) waits_for_place: bool,
     /// Other clients wait already, so this one gets a limited target only through the queue.
     pub(crate) is_behind_queue: bool,
+    /// The client gets only a target that replies to its clients.
+    needs_replies: bool,
 }
 
 impl Criteria {
@@ -90,6 +95,7 @@ impl Criteria {
             waits_for_check: true,
             waits_for_place: true,
             is_behind_queue: false,
+            needs_replies: false,
         }
     }
 }
@@ -141,6 +147,12 @@ impl PoolTable {
             .is_some_and(|service| service.pool.is_down)
     }
 
+    /// Whether a client that has begun to connect to this target goes on, although the health checks
+    /// have marked it as down: no other backend is up, and an open connection to it would stay, too.
+    pub(crate) fn is_last_resort(&self, service: ServiceIndex, target: &PoolTarget) -> bool {
+        self.is_down(service) && self.reason_to_close(service, target.endpoint()).is_none()
+    }
+
     /// See [`Pool::verdict_time`].
     pub(crate) fn verdict_time(&self, service: ServiceIndex) -> Duration {
         self.services
@@ -160,6 +172,14 @@ impl PoolTable {
         self.services
             .get(service.position())
             .is_some_and(|service| !service.cycle.is_empty())
+    }
+
+    /// See [`Pool::backend_of`].
+    pub(crate) fn backend_of(&self, service: ServiceIndex, endpoint: EndpointId) -> BackendId {
+        let service = self.services.get(service.position());
+        service.map_or(endpoint.backend, |service| {
+            service.pool.backend_of(endpoint)
+        })
     }
 
     /// Why UDP sessions can't stay at this endpoint. `None` if they can.
@@ -236,13 +256,16 @@ impl PoolTable {
 
     /// Whether this table may close other connections than `before`.
     pub(crate) fn has_other_endpoints(&self, before: &Self) -> bool {
-        self.services
-            .iter()
-            .zip(&before.services)
-            .any(|(new, old)| {
-                new.pool.endpoints != old.pool.endpoints
-                    || new.pool.closes_lost != old.pool.closes_lost
-            })
+        // An upgrade can bring a removed service together with its connections.
+        self.services.len() > before.services.len()
+            || self
+                .services
+                .iter()
+                .zip(&before.services)
+                .any(|(new, old)| {
+                    new.pool.endpoints != old.pool.endpoints
+                        || new.pool.closes_lost != old.pool.closes_lost
+                })
     }
 
     /// Chooses a target that is not in `tried`, and counts a connection to it.
@@ -258,6 +281,7 @@ impl PoolTable {
             && !self.has_limits
             && tried.is_empty()
             && let Some(turn) = client.turn.checked_rem(service.cycle.len())
+            && service.streak_if_silent(service.cycle[turn]).is_none()
         {
             let (target, load) = &service.targets[service.cycle[turn]];
             load.connections.add_one();
@@ -268,7 +292,7 @@ impl PoolTable {
                 index,
                 open,
                 cursor,
-            } = service.choose(client, tried)?;
+            } = service.choose_avoiding_silence(client, tried)?;
             let (target, load) = &service.targets[index];
             if client.is_behind_queue && target.max_connections.is_some() {
                 return None;
@@ -333,10 +357,10 @@ impl PoolTable {
         }
     }
 
-    /// Whether the core has to learn of each successful connect to this target.
-    pub(crate) fn is_avoided(&self, service: ServiceIndex, target: &PoolTarget) -> bool {
+    /// Whether the core has to learn of each successful connect to this endpoint, because one has failed.
+    pub(crate) fn is_avoided(&self, service: ServiceIndex, endpoint: EndpointId) -> bool {
         let service = self.services.get(service.position());
-        service.is_some_and(|service| service.pool.avoided.contains(&target.endpoint()))
+        service.is_some_and(|service| service.pool.avoided.contains(&endpoint))
     }
 
     /// Whether the service gives new clients other targets, and no longer this one.
@@ -397,11 +421,46 @@ impl BalancedPool {
         let targets = pool.targets.iter().chain(&pool.fallback);
         Self {
             targets: targets.map(|target| (*target, load_of(target))).collect(),
+            streaks: Vec::new(),
             cycle: cycle_of(&pool),
             cursor: Arc::default(),
             unserved_since: None,
             pool,
         }
+    }
+
+    /// Lets silent targets lose their share to those that reply. Sticky clients keep their target.
+    pub(crate) fn watch_replies(
+        &mut self,
+        streak_of: impl Fn(EndpointId) -> Arc<SharedUnansweredStreak>,
+    ) {
+        if !self.pool.balance.is_sticky() {
+            let endpoints = self.pool.targets.iter().map(PoolTarget::endpoint);
+            self.streaks = endpoints.map(streak_of).collect();
+        }
+    }
+
+    #[inline]
+    fn streak_if_silent(&self, index: usize) -> Option<&SharedUnansweredStreak> {
+        let streak = self.streaks.get(index)?;
+        streak.is_silent().then_some(streak)
+    }
+
+    /// Like [`choose`](Self::choose), but a silent target passes most of its clients on to one that
+    /// replies and has a free place.
+    fn choose_avoiding_silence(&self, client: Criteria, tried: &[EndpointId]) -> Option<Choice> {
+        let chosen = self.choose(client, tried)?;
+        let Some(streak) = self.streak_if_silent(chosen.index) else {
+            return Some(chosen);
+        };
+        let demanding = Criteria {
+            needs_replies: true,
+            ..client
+        };
+        let other = self.choose(demanding, tried);
+        other
+            .filter(|_| !streak.take_sample(client.turn, now()))
+            .or(Some(chosen))
     }
 
     /// The best target that is not in `tried` and has not reached its limit.
@@ -414,7 +473,13 @@ impl BalancedPool {
             let (target, load) = &self.targets[index];
             let open = load.open();
             let is_full = load.is_full(target, open);
-            let is_skipped = target.is_unchecked && !client.waits_for_check;
+            let replies = || {
+                self.streaks
+                    .get(index)
+                    .is_some_and(|streak| streak.replies())
+            };
+            let is_skipped = target.is_unchecked && !client.waits_for_check
+                || client.needs_replies && !replies();
             (!is_full && !is_skipped && !is_tried(target, tried)).then_some(Choice {
                 index,
                 open,

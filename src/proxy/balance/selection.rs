@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use super::pools::{Criteria, Demand, PoolTable};
 use crate::limits::load::BackendPermit;
 use crate::model::plan::ServiceIndex;
+use crate::model::report::Rejection;
 use chinthe_core::{EndpointId, PoolTarget};
 
 /// A sticky client gets the next target after this many connects without an answer. `HAProxy`'s default
@@ -73,6 +74,19 @@ impl BackendSelection {
         self.is_retry() && !pools.has_untried(self.service, &self.tried)
     }
 
+    /// Why the client is closed after [`next`](Self::next) has found no target. A target with a limit
+    /// must be full then, unless it has failed for this client or for another one.
+    pub(crate) fn rejection(&self, pools: &PoolTable) -> Rejection {
+        let mut limited = pools.limited_endpoints(self.service);
+        let works =
+            |endpoint| !self.tried.contains(&endpoint) && !pools.is_avoided(self.service, endpoint);
+        if !self.has_tried_all(pools) && limited.any(works) {
+            Rejection::BackendFull
+        } else {
+            Rejection::NoBackend
+        }
+    }
+
     /// What the client waits for in the queue.
     pub(crate) fn demand(&self, pools: &PoolTable) -> Demand {
         pools.demand(self.service, self.client, &self.tried)
@@ -109,10 +123,17 @@ impl BackendSelection {
     }
 
     /// Counts a connect without an answer. Returns whether the client tries the same target again:
-    /// it has no other one, or it is sticky and has attempts left.
-    pub(crate) fn stays_after_silence(&mut self, target: PoolTarget, pools: &PoolTable) -> bool {
+    /// it has no other one, or it is sticky, `may_stick` and has attempts left.
+    pub(crate) fn stays_after_silence(
+        &mut self,
+        target: PoolTarget,
+        may_stick: bool,
+        pools: &PoolTable,
+    ) -> bool {
         self.silent_attempts = self.silent_attempts.saturating_add(1);
-        let sticks = pools.needs_address(self.service) && self.silent_attempts < STICKY_ATTEMPTS;
+        let sticks = may_stick
+            && pools.needs_address(self.service)
+            && self.silent_attempts < STICKY_ATTEMPTS;
         sticks || !pools.has_untried(self.service, &[target.endpoint()])
     }
 
@@ -134,7 +155,8 @@ mod tests {
 
     use super::*;
     use crate::balance::pools::BalancedPool;
-    use chinthe_core::{BackendId, Balance, Pool};
+    use crate::counters::unanswered::SharedUnansweredStreak;
+    use chinthe_core::{BackendId, Balance, Pool, Time};
 
     const SERVICE: ServiceIndex = ServiceIndex::at(0);
 
@@ -224,6 +246,72 @@ mod tests {
 
     fn count(chosen: &[u64], backend: u64) -> usize {
         chosen.iter().filter(|chosen| **chosen == backend).count()
+    }
+
+    /// The number of clients of each target, out of 120 whose connections stay open. The servers are
+    /// `s` for silent, `r` for replying, `f` for replying with 20 places, and `n` for without a reply yet.
+    fn shares_with_silence(balance: Balance, servers: &str) -> Vec<usize> {
+        let kinds: Vec<char> = servers.chars().collect();
+        let targets = (0..).zip(&kinds).map(|(id, kind)| PoolTarget {
+            max_connections: (*kind == 'f').then_some(20),
+            ..target(id, 1)
+        });
+        let pool = Pool {
+            balance,
+            targets: targets.collect(),
+            ..Pool::default()
+        };
+        let mut pool = BalancedPool::new(pool, |_| Arc::default());
+        pool.watch_replies(|endpoint| {
+            let streak = SharedUnansweredStreak::default();
+            match kinds[endpoint.backend.0 as usize] {
+                's' => (0..20).for_each(|n| streak.add_one(Time::from_nanos(n * 1_000_000_000))),
+                'n' => {}
+                _ => streak.end(),
+            }
+            Arc::new(streak)
+        });
+        let pools = PoolTable::new(vec![pool], [].into(), 1);
+        let mut shares = vec![0; kinds.len()];
+        for turn in 0..120 {
+            let address = Some(Ipv4Addr::from_bits(turn as u32).into());
+            let mut selection = BackendSelection::new(SERVICE, turn, address);
+            let (target, permit) = selection.next(&pools).unwrap();
+            permit.keep();
+            shares[target.backend.0 as usize] += 1;
+        }
+        shares
+    }
+
+    #[test]
+    fn a_silent_target_loses_its_share_evenly_to_those_that_reply_and_have_room() {
+        use Balance::{LeastConnections, Random, RoundRobin};
+        for balance in [RoundRobin, LeastConnections, Random] {
+            let shares = shares_with_silence(balance, "srr");
+            let is_even = shares[1].abs_diff(shares[2]) <= 6;
+            assert!(
+                (1..=12).contains(&shares[0]) && is_even,
+                "{balance:?}: {shares:?}"
+            );
+            assert_eq!(shares_with_silence(balance, "sf"), [100, 20], "{balance:?}");
+        }
+    }
+
+    #[test]
+    fn a_silent_target_keeps_its_sticky_clients_and_all_while_no_other_one_replies() {
+        for (balance, servers) in [
+            (Balance::RoundRobin, "ss"),
+            (Balance::RoundRobin, "sn"),
+            (Balance::LeastConnections, "sn"),
+            (Balance::First, "sr"),
+            (Balance::Source, "sr"),
+        ] {
+            assert_eq!(
+                shares_with_silence(balance, servers),
+                shares_with_silence(balance, "rr"),
+                "{balance:?} {servers}"
+            );
+        }
     }
 
     #[test]

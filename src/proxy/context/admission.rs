@@ -9,9 +9,13 @@
 //! file descriptor, and a new daemon inherits it. Each worker has listeners of its own, and the
 //! tickets give their clients one order.
 //!
+//! If the server name chooses the service, a client takes its two places one after the other. It
+//! waits for the second one in the same queue, but with an accepted socket.
+//!
 //! The worker that frees a place takes it for the client that has waited longest, and sends it to
 //! that client's worker. So no worker polls, and no new client gets in between.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 
@@ -23,7 +27,7 @@ use crate::balance::pools::Demand;
 use crate::limits::load::{BackendPermit, Load};
 use crate::limits::queue::Queue;
 use crate::model::plan::ServiceIndex;
-use crate::model::ticket::Ticket;
+use crate::model::ticket::{Places, Ticket};
 use chinthe_core::{PoolTarget, Time};
 
 /// The limits of the node, which all workers share.
@@ -34,19 +38,32 @@ pub(crate) struct NodeLimits {
     pub(crate) connections: Load,
     pub(crate) max_sessions: usize,
     pub(crate) sessions: Load,
-    pub(crate) accept_queue: Queue<ServiceIndex>,
+    pub(crate) accept_queue: Queue<Places>,
+    /// The accepted clients whose server name is not known yet.
+    pub(crate) undecided: Load,
+    /// The accepted clients in the accept queue.
+    pub(crate) awaiting_place: Load,
+    /// No client is admitted, because the other daemon of an upgrade has a part of the connections.
+    pub(crate) is_paused: AtomicBool,
     /// Where each worker gets the places for its waiting clients.
     pub(crate) workers: Vec<(mpsc::Sender<Admission>, Arc<Waker>)>,
+}
+
+impl NodeLimits {
+    /// The limit of `undecided`, and that of `awaiting_place`. So at least half of the node's places
+    /// are for clients that are served.
+    pub(crate) fn max_unserved(&self) -> usize {
+        self.max_connections.div_ceil(4)
+    }
 }
 
 /// A place that is reserved for a waiting client. If the client has left meanwhile, its worker
 /// has to pass the place on.
 #[derive(Debug)]
-pub(crate) struct Admission {
-    pub(crate) service: ServiceIndex,
-    pub(crate) ticket: Ticket,
-    /// `None` for a client in the accept queue.
-    pub(crate) backend: Option<BackendPlace>,
+pub(crate) enum Admission {
+    /// For a client in the accept queue.
+    Accept(Ticket, Places),
+    Backend(Ticket, ServiceIndex, BackendPlace),
 }
 
 #[derive(Debug)]
@@ -83,7 +100,16 @@ impl WorkerContext {
     /// Counts the connection of a new client. False if the service or the node is at its limit, or
     /// if other clients of the service wait to be accepted.
     pub(crate) fn add_connection(&self, service: ServiceIndex) -> bool {
-        let has_place = self.service(service).unaccepted.open() == 0 && self.take_place(service);
+        self.add_client(Places::NodeAndService(service))
+    }
+
+    /// Like [`add_connection`](Self::add_connection), at any of the two limits.
+    #[inline]
+    pub(crate) fn add_client(&self, places: Places) -> bool {
+        let is_first = places
+            .service()
+            .is_none_or(|service| self.service(service).unaccepted.open() == 0);
+        let has_place = is_first && self.take_places(places);
         if !has_place {
             // The failed attempt may have hidden a place from another worker for a moment.
             self.is_accept_queue_due.set(true);
@@ -92,27 +118,52 @@ impl WorkerContext {
     }
 
     #[inline]
-    fn take_place(&self, service: ServiceIndex) -> bool {
-        let connections = &self.service(service).connections;
-        if !connections.add_one_below(self.limit_of(service)) {
+    fn take_places(&self, places: Places) -> bool {
+        let of_service = places
+            .service()
+            .map(|service| (&self.service(service).connections, self.limit_of(service)));
+        if of_service.is_some_and(|(connections, limit)| !connections.add_one_below(limit)) {
             return false;
         }
-        let has_place = self
-            .limits
-            .connections
-            .add_one_below(self.limits.max_connections);
-        if !has_place {
+        let has_place = !places.has_node()
+            || self
+                .limits
+                .connections
+                .add_one_below(self.limits.max_connections);
+        if !has_place && let Some((connections, _)) = of_service {
             connections.remove_one();
         }
         has_place
     }
 
+    /// Counts a connection or a session of the old daemon as open, also above the limits.
+    pub(crate) fn add_moved_connection(&self, service: ServiceIndex) {
+        self.service(service).connections.add_one();
+        self.limits.connections.add_one();
+        self.counters(service).active.add(1);
+    }
+
+    /// See [`NodeLimits::is_paused`].
+    pub(crate) fn is_paused(&self) -> bool {
+        self.limits.is_paused.load(Relaxed)
+    }
+
     /// Undoes [`add_connection`](Self::add_connection).
     pub(crate) fn remove_connection(&self, service: ServiceIndex) {
-        let service = self.service(service);
-        service.connections.remove_one();
-        let was_node_full = self.limits.connections.remove_one() >= self.limits.max_connections;
-        if was_node_full || service.unaccepted.open() > 0 {
+        self.remove_client(Places::NodeAndService(service));
+    }
+
+    /// Undoes [`add_client`](Self::add_client).
+    #[inline]
+    pub(crate) fn remove_client(&self, places: Places) {
+        let has_queue = places.service().is_some_and(|service| {
+            let service = self.service(service);
+            service.connections.remove_one();
+            service.unaccepted.open() > 0
+        });
+        let was_node_full = places.has_node()
+            && self.limits.connections.remove_one() >= self.limits.max_connections;
+        if was_node_full || has_queue {
             self.is_accept_queue_due.set(true);
         }
     }
@@ -127,18 +178,18 @@ impl WorkerContext {
         }
     }
 
-    /// Queues one more client of the listener with this number.
-    pub(crate) fn join_accept_queue(&mut self, service: ServiceIndex, listener: usize) -> Ticket {
-        let tag = self.next_tag();
-        let ticket = self.ticket(self.now, tag, listener);
-        self.service(service).unaccepted.add_one();
-        self.limits.accept_queue.join(ticket, service);
+    pub(crate) fn join_accept_queue(&self, places: Places, ticket: Ticket) {
+        if let Some(service) = places.service() {
+            self.service(service).unaccepted.add_one();
+        }
+        self.limits.accept_queue.join(ticket, places);
         self.is_accept_queue_due.set(true);
-        ticket
     }
 
-    pub(crate) fn leave_accept_queue(&self, service: ServiceIndex, ticket: Ticket) {
-        if self.limits.accept_queue.leave(ticket, &service) {
+    pub(crate) fn leave_accept_queue(&self, places: Places, ticket: Ticket) {
+        if self.limits.accept_queue.leave(ticket, &places)
+            && let Some(service) = places.service()
+        {
             self.service(service).unaccepted.remove_one();
         }
     }
@@ -156,26 +207,44 @@ impl WorkerContext {
     #[cold]
     fn admit_to_services(&self) {
         self.is_accept_queue_due.set(false);
-        let served = self.limits.accept_queue.serve(|&service| {
+        if self.is_paused() {
+            return;
+        }
+        let served = self.limits.accept_queue.serve(|&places| {
             // Another worker may have a newer plan. This one serves the queue again when it has that.
-            let shared = self.plan.shared.get(service.position())?;
-            self.take_place(service).then(|| {
-                shared.unaccepted.remove_one();
-                service
+            let shared = match places.service() {
+                Some(service) => Some(self.plan.shared.get(service.position())?),
+                None => None,
+            };
+            self.take_places(places).then(|| {
+                if let Some(shared) = shared {
+                    shared.unaccepted.remove_one();
+                }
+                places
             })
         });
-        for (ticket, service) in served {
-            self.send(Admission {
-                service,
-                ticket,
-                backend: None,
-            });
+        for (ticket, places) in served {
+            self.send(ticket.worker, Admission::Accept(ticket, places));
         }
     }
 
     /// Counts a new UDP client that has found all backends full, so that this node asks for more places.
     pub(crate) fn count_unplaced(&self, service: ServiceIndex) {
         self.service(service).unplaced.fetch_add(1, Relaxed);
+        self.record_unplaced(service, self.now);
+    }
+
+    /// Lets the wait of a client that has got no place count until the next one gets a place.
+    pub(crate) fn record_unplaced(&self, service: ServiceIndex, arrived_at: Time) {
+        self.service(service).first_unplaced.record(arrived_at);
+    }
+
+    /// Records that a client has got a place at `target`.
+    #[inline]
+    pub(crate) fn record_placed(&self, service: ServiceIndex, target: &PoolTarget) {
+        if target.max_connections.is_some() {
+            self.service(service).first_unplaced.clear();
+        }
     }
 
     pub(crate) fn backend_queue(&self, service: ServiceIndex) -> &Queue<Demand> {
@@ -197,8 +266,17 @@ impl WorkerContext {
         }
     }
 
+    /// Serves the queues of node, services and backends, after a pause.
+    pub(crate) fn serve_all_queues(&self) {
+        self.serve_backend_queues();
+        self.is_accept_queue_due.set(true);
+    }
+
     #[cold]
     fn admit_to_backends(&self, service: ServiceIndex) {
+        if self.is_paused() {
+            return;
+        }
         let turns = &self.service(service).turns;
         let served = self.backend_queue(service).serve(|demand| {
             let (target, permit) = self.pools.take_for(service, demand, turns.load(Relaxed))?;
@@ -210,16 +288,12 @@ impl WorkerContext {
             })
         });
         for (ticket, place) in served {
-            self.send(Admission {
-                service,
-                ticket,
-                backend: Some(place),
-            });
+            self.send(ticket.worker, Admission::Backend(ticket, service, place));
         }
     }
 
-    fn send(&self, admission: Admission) {
-        let (sender, waker) = &self.limits.workers[admission.ticket.worker];
+    fn send(&self, worker: usize, admission: Admission) {
+        let (sender, waker) = &self.limits.workers[worker];
         // Both fail only if that worker has stopped.
         let _ = sender.send(admission);
         let _ = waker.wake();

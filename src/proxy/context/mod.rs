@@ -26,9 +26,11 @@ use crate::limits::load::BackendPermit;
 use crate::limits::sources::SourcePermit;
 use crate::model::clock::now;
 use crate::model::plan::{ServiceIndex, ServicePlan};
-use crate::model::record::ConnectionRecord;
+use crate::model::record::{ConnectionRecord, LoggedService};
 use crate::model::report::{ConnectFailure, ProxyReport, Rejection, ReportLimiter, SampleLimiter};
+use crate::model::routes::Routes;
 use crate::model::source::{Source, SourceLimits};
+use crate::model::ticket::Ticket;
 use crate::ports::SourcePorts;
 use crate::socket::connect::ConnectTime;
 use crate::socket::flow::TransferBuffers;
@@ -52,6 +54,10 @@ pub(crate) struct WorkerContext {
     pub(crate) retry_waiting: bool,
     /// Selects the long connections whose end is recorded as a use of their frontend.
     pub(crate) closed_samples: SampleLimiter,
+    /// This worker's part of [`NodeLimits::undecided`], the oldest first.
+    pub(crate) undecided: BTreeSet<Ticket>,
+    /// Selects the clients that are recorded for a service that their server name has chosen.
+    named_samples: BTreeMap<ServiceIndex, ReportLimiter>,
     plan: WorkerPlan,
     connect_times: BTreeMap<BackendId, ConnectTime>,
     /// Emptied when plan or pools change.
@@ -65,6 +71,8 @@ pub(crate) struct WorkerContext {
     next_tag: u32,
     source_limit_reports: ReportLimiter,
     no_port_reports: ReportLimiter,
+    /// When the connections that send probes return to the `keepalive` of their services.
+    pub(crate) probes_end_at: Time,
     /// Time at the start of the current loop.
     pub(crate) now: Time,
 }
@@ -90,6 +98,8 @@ impl WorkerContext {
             has_retrying_clients: false,
             retry_waiting: false,
             closed_samples: SampleLimiter::default(),
+            undecided: BTreeSet::new(),
+            named_samples: BTreeMap::new(),
             plan,
             connect_times: BTreeMap::new(),
             target_counters: BTreeMap::new(),
@@ -98,6 +108,7 @@ impl WorkerContext {
             next_tag: 0,
             source_limit_reports: ReportLimiter::default(),
             no_port_reports: ReportLimiter::default(),
+            probes_end_at: Time::ZERO,
             now: now(),
         }
     }
@@ -124,6 +135,30 @@ impl WorkerContext {
 
     pub(crate) fn service_id(&self, service: ServiceIndex) -> ServiceId {
         self.plan.services[service.position()].id
+    }
+
+    /// `None` if the listener at this address has only one service.
+    pub(crate) fn routes_at(&self, listener: SocketAddr) -> Option<Arc<Routes>> {
+        self.plan.routes.get(&listener).cloned()
+    }
+
+    /// Records one client per second of a service that shares its listener, for the trial of a reload.
+    pub(crate) fn sample_named_client(
+        &mut self,
+        service: ServiceIndex,
+        client: &std::net::TcpStream,
+    ) {
+        if self
+            .named_samples
+            .entry(service)
+            .or_default()
+            .is_due(self.now)
+            && let Ok(source) = client.peer_addr()
+        {
+            self.shared
+                .clients
+                .record(self.service_id(service), source.ip());
+        }
     }
 
     /// See [`Proxy::watch_clients`](crate::Proxy::watch_clients).
@@ -272,12 +307,17 @@ impl WorkerContext {
     }
 
     /// `None` for services without a connection log.
+    pub(crate) fn logged(&self, service: ServiceIndex) -> Option<&Arc<LoggedService>> {
+        self.plan.services[service.position()].logged.as_ref()
+    }
+
+    /// `None` for services without a connection log.
     pub(crate) fn begin_record(
         &self,
         service: ServiceIndex,
         client: impl FnOnce() -> Option<SocketAddr>,
     ) -> Option<Box<ConnectionRecord>> {
-        let service = self.plan.services[service.position()].logged.as_ref()?;
+        let service = self.logged(service)?;
         Some(Box::new(ConnectionRecord::new(
             Arc::clone(service),
             client(),
@@ -296,33 +336,25 @@ impl WorkerContext {
         self.plan.counters.backend(backend)
     }
 
-    /// Counts an established connection. `Relay::close` gives the permit back through the result.
-    pub(crate) fn count_connection(
+    /// Counts a connection as open at its backend. `Relay::close` gives the permit back through the
+    /// result.
+    pub(crate) fn count_open_connection(
         &mut self,
-        target: &PoolTarget,
+        endpoint: EndpointId,
         permit: BackendPermit,
     ) -> Arc<TargetCounters> {
         let load = permit.keep();
-        let counters = self
-            .target_counters
-            .entry(target.endpoint())
-            .or_insert_with(|| {
-                let backend = self
-                    .plan
-                    .counters
-                    .backend(target.backend)
-                    .cloned()
-                    .unwrap_or_default();
-                let unanswered = self.pools.unanswered_streaks.get(&target.endpoint());
-                Arc::new(TargetCounters {
-                    endpoint: target.endpoint(),
-                    backend,
-                    load,
-                    unanswered_streak: unanswered.cloned().unwrap_or_default(),
-                })
-            });
-        counters.backend.connections.add(1);
-        counters.backend.active.add(1);
+        load.total.add_one();
+        let counters = self.target_counters.entry(endpoint).or_insert_with(|| {
+            let backend = self.plan.counters.backend(endpoint.backend);
+            let unanswered = self.pools.unanswered_streaks.get(&endpoint);
+            Arc::new(TargetCounters {
+                endpoint,
+                backend: backend.cloned().unwrap_or_default(),
+                load,
+                unanswered_streak: unanswered.cloned().unwrap_or_default(),
+            })
+        });
         Arc::clone(counters)
     }
 

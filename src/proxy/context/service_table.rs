@@ -2,23 +2,30 @@
 //! turns and sources.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crate::balance::pools::{BalancedPool, Demand, PoolTable};
+use crate::counters::totals::Traffic;
 use crate::counters::unanswered::SharedUnansweredStreak;
 use crate::counters::worker::WorkerCounters;
-use crate::limits::load::{Load, TargetLoad};
-use crate::limits::queue::Queue;
+use crate::limits::load::{BackendPermit, Load, TargetLoad};
+use crate::limits::queue::{FirstUnplaced, Queue};
 use crate::limits::sources::SourceCounts;
 use crate::model::clock::now;
-use crate::model::plan::{Plan, ServiceIndex, ServicePlan};
-use chinthe_core::{BackendLoads, BackendShares, EndpointId, PoolTarget, Pools, ServiceId, Time};
+use crate::model::plan::{MovedService, Plan, ServiceIndex, ServicePlan};
+use crate::model::routes::Routes;
+use chinthe_core::{
+    BackendId, BackendLoads, BackendShares, EndpointId, Pool, Pools, ServiceId, Time,
+};
 
 /// UDP clients that have found all backends full count as waiting until none has done so for this time.
 const UDP_DEMAND_TIME: Duration = Duration::from_secs(1);
+
+type RoutesByListener = BTreeMap<SocketAddr, Arc<Routes>>;
 
 /// The services of the plan, and removed ones whose entries no new service has needed yet.
 ///
@@ -28,10 +35,14 @@ const UDP_DEMAND_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct ServiceTable {
     /// Ordered by [`ServiceIndex`].
     entries: Vec<Entry>,
+    /// The [`Entry::accepting`] of each service of the plan.
+    accepting: Vec<Arc<()>>,
+    /// The listeners of the plan at which the server name chooses the service.
+    routes: RoutesByListener,
     /// Each address of a backend, also removed ones that have open connections.
     endpoints: BTreeMap<EndpointId, SharedEndpoint>,
     /// `None` until the proxy gets its first shares.
-    pub(crate) shares: Option<BackendShares>,
+    shares: Option<BackendShares>,
     /// The pools that the workers got last.
     pub(crate) pools: Arc<PoolTable>,
     /// One entry per worker.
@@ -45,6 +56,8 @@ struct Entry {
     sources: Arc<SourceCounts>,
     /// See [`BalancedPool::cursor`].
     cursor: Arc<AtomicUsize>,
+    /// See [`Pool::closes_lost`]. A removed service keeps its last value.
+    closes_lost: bool,
     /// Since when the service has had neither a usable nor an unchecked backend.
     unserved_since: Option<Time>,
     /// The last value of [`SharedService::unplaced`], and since when it is unchanged.
@@ -60,6 +73,7 @@ impl Entry {
             shared,
             sources: Arc::default(),
             cursor: Arc::default(),
+            closes_lost: false,
             unserved_since: None,
             unplaced: (0, Time::ZERO),
             accepting: Arc::default(),
@@ -81,7 +95,9 @@ impl Entry {
     /// Whether the service has no connection, and no worker can accept one for it any more.
     fn is_unused(&mut self) -> bool {
         // Unlike `strong_count`, `get_mut` makes the workers' last connections visible.
-        Arc::get_mut(&mut self.accepting).is_some() && self.shared.connections.open() == 0
+        Arc::get_mut(&mut self.accepting).is_some()
+            && self.shared.connections.open() == 0
+            && self.shared.unaccepted.open() == 0
     }
 }
 
@@ -92,8 +108,16 @@ pub(crate) struct WorkerPlan {
     pub(crate) shared: Vec<Arc<SharedService>>,
     pub(crate) sources: Vec<Arc<SourceCounts>>,
     pub(crate) counters: Arc<WorkerCounters>,
+    pub(crate) routes: RoutesByListener,
     /// See [`Entry::accepting`].
     _accepting: Vec<Arc<()>>,
+}
+
+/// Keeps the entry of a service from being reused until its connections are counted.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    pub(crate) index: ServiceIndex,
+    _accepting: Arc<()>,
 }
 
 /// What all workers share of one service.
@@ -108,11 +132,13 @@ pub(crate) struct SharedService {
     pub(crate) backend_queue: Queue<Demand>,
     /// The new UDP clients that have lately found all backends full. They can't wait in the queue.
     pub(crate) unplaced: AtomicUsize,
+    pub(crate) first_unplaced: FirstUnplaced,
 }
 
 /// What all workers share of one address of a backend.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct SharedEndpoint {
+    service: ServiceIndex,
     load: Arc<TargetLoad>,
     unanswered_streak: Arc<SharedUnansweredStreak>,
 }
@@ -130,13 +156,13 @@ impl ServiceTable {
         for entry in &mut self.entries {
             entry.plan.backends.clear();
         }
-        let mut accepting = Vec::new();
+        self.accepting.clear();
         let mut new_services = Vec::new();
         for service in plan.services {
             if let Some(index) = self.index_of(service.id) {
                 let entry = &mut self.entries[index.position()];
                 entry.plan = service;
-                accepting.push(Arc::clone(&entry.accepting));
+                self.accepting.push(Arc::clone(&entry.accepting));
             } else {
                 new_services.push(service);
             }
@@ -144,20 +170,74 @@ impl ServiceTable {
         let mut added = Vec::new();
         for service in new_services {
             let index = self.add(service);
-            accepting.push(Arc::clone(&self.entries[index.position()].accepting));
+            self.accepting
+                .push(Arc::clone(&self.entries[index.position()].accepting));
             added.push(index);
         }
+        self.routes.clear();
+        for named in &plan.routes {
+            let routes = Arc::new(Routes::new(
+                named,
+                |id| self.index_of(id),
+                self.accepting.clone(),
+            ));
+            let listeners = named.listeners.iter();
+            self.routes
+                .extend(listeners.map(|listener| (*listener, Arc::clone(&routes))));
+        }
+        self.worker_plans(&added)
+    }
+
+    /// Finds the entry for connections of the old daemon. A service that the plan lacks gets one as
+    /// a removed service, and the workers then need the returned plans.
+    pub(crate) fn reserve(&mut self, service: &MovedService) -> (Reservation, Vec<WorkerPlan>) {
+        let (index, plans) = match self.index_of(service.id) {
+            Some(index) => (index, Vec::new()),
+            None => {
+                let index = self.add(service.to_plan());
+                self.entries[index.position()].closes_lost = service.closes_lost;
+                (index, self.worker_plans(&[index]))
+            }
+        };
+        let reservation = Reservation {
+            index,
+            _accepting: Arc::clone(&self.entries[index.position()].accepting),
+        };
+        (reservation, plans)
+    }
+
+    /// The options of a service for a new daemon.
+    pub(crate) fn export(&self, id: ServiceId) -> Option<MovedService> {
+        let entry = &self.entries[self.index_of(id)?.position()];
+        Some(MovedService::new(&entry.plan, entry.closes_lost))
+    }
+
+    /// Counts a connection of the old daemon at its backend, also above the limit, and also if no
+    /// pool has the backend.
+    pub(crate) fn take_place(
+        &mut self,
+        service: ServiceIndex,
+        endpoint: EndpointId,
+    ) -> BackendPermit {
+        let load = self.load(service, endpoint);
+        load.connections.add_one();
+        BackendPermit(Some(load))
+    }
+
+    /// One [`WorkerPlan`] per worker. The counters of the `added` services begin at zero.
+    fn worker_plans(&mut self, added: &[ServiceIndex]) -> Vec<WorkerPlan> {
         let entries = || self.entries.iter();
         let services: Vec<ServicePlan> = entries().map(|entry| entry.plan.clone()).collect();
         for counters in &mut self.counters {
-            *counters = Arc::new(counters.for_services(&services, &added));
+            *counters = Arc::new(counters.for_services(&services, added));
         }
         let worker_plan = |counters: &Arc<WorkerCounters>| WorkerPlan {
             services: services.clone(),
             shared: entries().map(|entry| Arc::clone(&entry.shared)).collect(),
             sources: entries().map(|entry| Arc::clone(&entry.sources)).collect(),
             counters: Arc::clone(counters),
-            _accepting: accepting.clone(),
+            routes: self.routes.clone(),
+            _accepting: self.accepting.clone(),
         };
         self.counters.iter().map(worker_plan).collect()
     }
@@ -192,13 +272,28 @@ impl ServiceTable {
 
     /// Prepares `pools` for the workers, and updates since when each service is unserved.
     pub(crate) fn pool_table(&mut self, mut pools: Pools) -> Arc<PoolTable> {
-        self.remove_unused_endpoints();
+        self.remove_unused_endpoints(&pools);
         let mut balanced = Vec::new();
+        let mut of_removed = Pools::new();
+        for entry in &mut self.entries {
+            match pools.get(&entry.plan.id) {
+                Some(pool) => entry.closes_lost = pool.closes_lost,
+                None if entry.closes_lost && entry.shared.connections.open() > 0 => {
+                    of_removed.insert(entry.plan.id, Pool::of_removed_service(&pools));
+                }
+                None => {}
+            }
+        }
+        pools.append(&mut of_removed);
         for position in 0..self.entries.len() {
             let pool = pools
                 .remove(&self.entries[position].plan.id)
                 .unwrap_or_default();
-            let mut pool = BalancedPool::new(pool, |target| self.load(target));
+            let service = ServiceIndex::at(position);
+            let mut pool = BalancedPool::new(pool, |target| self.load(service, target.endpoint()));
+            if self.entries[position].plan.replies {
+                pool.watch_replies(|id| Arc::clone(&self.endpoints[&id].unanswered_streak));
+            }
             pool.cursor = Arc::clone(&self.entries[position].cursor);
             let since = &mut self.entries[position].unserved_since;
             *since = pool.is_unserved().then(|| since.unwrap_or(now()));
@@ -213,9 +308,17 @@ impl ServiceTable {
         Arc::clone(&self.pools)
     }
 
-    fn load(&mut self, target: &PoolTarget) -> Arc<TargetLoad> {
-        let endpoint = target.endpoint();
-        let shared = self.endpoints.entry(endpoint).or_default();
+    fn load(&mut self, service: ServiceIndex, endpoint: EndpointId) -> Arc<TargetLoad> {
+        let shared = self
+            .endpoints
+            .entry(endpoint)
+            .or_insert_with(|| SharedEndpoint {
+                service,
+                load: Arc::default(),
+                unanswered_streak: Arc::default(),
+            });
+        // A service that was removed and added again can have another entry.
+        shared.service = service;
         if let Some(shares) = &self.shares {
             shared
                 .load
@@ -244,21 +347,26 @@ impl ServiceTable {
         let now = now();
         // The queues come first, so that a client who leaves one meanwhile is not missed.
         for (position, entry) in self.entries.iter_mut().enumerate() {
-            let mut add = |demand: &Demand, clients: usize| {
+            let unplaced = entry.count_unplaced(now);
+            let shared = &entry.shared;
+            if unplaced == 0 && shared.backend_queue.is_empty() {
+                shared.first_unplaced.clear();
+                continue;
+            }
+            let first_unplaced = shared.first_unplaced.get().unwrap_or(now);
+            let mut add = |demand: &Demand, clients: usize, oldest: Time| {
+                let waited = now.since(oldest.min(first_unplaced));
                 let limited = self.pools.limited_endpoints(ServiceIndex::at(position));
-                for endpoint in limited.filter(|endpoint| clients > 0 && demand.accepts(*endpoint))
-                {
+                for endpoint in limited.filter(|endpoint| demand.accepts(*endpoint)) {
                     let load = loads.entry(endpoint).or_default();
                     load.waiting = load.waiting.saturating_add(number(clients));
+                    load.longest_wait = load.longest_wait.max(waited);
                 }
             };
-            let unplaced = entry.count_unplaced(now);
             if unplaced > 0 {
-                add(&Demand::Except(Vec::new()), unplaced);
+                add(&Demand::Except(Vec::new()), unplaced, now);
             }
-            if !entry.shared.backend_queue.is_empty() {
-                entry.shared.backend_queue.count(add);
-            }
+            shared.backend_queue.count(add);
         }
         for (endpoint, shared) in &self.endpoints {
             let open = shared.load.open();
@@ -267,6 +375,17 @@ impl ServiceTable {
             }
         }
         loads
+    }
+
+    /// The open connections of each address, with the backend for which they count now. Those of
+    /// a removed service count for no backend.
+    pub(crate) fn open_connections(&self) -> impl Iterator<Item = (BackendId, usize)> {
+        self.endpoints.iter().filter_map(|(endpoint, shared)| {
+            let open = shared.load.open();
+            let plan = &self.entries[shared.service.position()].plan;
+            (open > 0 && !plan.backends.is_empty())
+                .then(|| (self.pools.backend_of(shared.service, *endpoint), open))
+        })
     }
 
     pub(crate) fn unanswered_streaks(
@@ -278,9 +397,20 @@ impl ServiceTable {
 
     /// Removes the endpoints that neither pools nor connections refer to. The addresses of a name can
     /// change without end.
-    fn remove_unused_endpoints(&mut self) {
-        self.endpoints
-            .retain(|_, shared| Arc::strong_count(&shared.load) > 1);
+    fn remove_unused_endpoints(&mut self, pools: &Pools) {
+        self.endpoints.retain(|id, shared| {
+            let pool = || pools.get(&self.entries[shared.service.position()].plan.id);
+            Arc::strong_count(&shared.load) > 1
+                || pool().is_some_and(|pool| pool.endpoints.contains_key(id))
+        });
+    }
+
+    /// The connections of each address.
+    pub(crate) fn traffic(&self) -> impl Iterator<Item = (EndpointId, Traffic)> {
+        self.endpoints.iter().map(|(id, shared)| {
+            let (open, begun) = (shared.load.open() as u64, shared.load.total.open() as u64);
+            (*id, Traffic { begun, open })
+        })
     }
 
     #[cfg(test)]

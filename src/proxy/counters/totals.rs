@@ -20,10 +20,12 @@ use chinthe_core::{BackendId, EndpointId, ServiceId};
 pub struct Counters {
     /// Includes a removed service at least until its last connection has ended.
     pub services: BTreeMap<ServiceId, ServiceCounters>,
-    /// The load of each service, without the connections of the kernel and of old daemons.
+    /// The load of each service, without the connections of the kernel.
     pub loads: BTreeMap<ServiceId, ServiceLoad>,
     /// The backends of the current plan.
     pub backends: BTreeMap<BackendId, BackendCounters>,
+    /// The addresses of backends that have had connections, each since its backend has it.
+    pub addresses: BTreeMap<EndpointId, Traffic>,
     /// The addresses of backends that have not replied to their last clients.
     pub unanswered_streaks: BTreeMap<EndpointId, UnansweredStreak>,
     /// The addresses of backends that have reached their limit in the cluster: the agent's, or else the configured one.
@@ -43,7 +45,7 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// The open connections and UDP sessions of this proxy, without those of the kernel and of old daemons.
+    /// The open connections and UDP sessions of this proxy, without those of the kernel.
     pub fn proxied(&self) -> u64 {
         self.loads.values().map(|load| load.active).sum()
     }
@@ -118,6 +120,9 @@ pub struct ServiceCounters {
     /// Time from the client's last byte, or else the connect, to the backend's first byte, with
     /// [`FIRST_BYTE_BOUNDS`].
     pub first_byte: Histogram,
+    /// Time in the backend queue of the clients that have waited there, served or not, with
+    /// [`QUEUE_DURATION_BOUNDS`].
+    pub queue_duration: Histogram,
 }
 
 impl ServiceCounters {
@@ -134,7 +139,8 @@ impl ServiceCounters {
 pub struct BackendCounters {
     /// Connections established.
     pub connections: u64,
-    /// Connections open now.
+    /// Connections that are open or being opened now: the same count as for the backend's limit.
+    /// It includes those that were opened to the backend's address under an earlier name.
     pub active: u64,
     /// Failed connects.
     pub connect_failures: Counts<ConnectFailure, { ConnectFailure::VARIANTS.len() }>,
@@ -167,61 +173,53 @@ impl BackendCounters {
     }
 }
 
-/// The traffic of each service and backend that the kernel or an old daemon forwards, and that
+/// The traffic of each service and backend that the kernel forwards, and that
 /// therefore no worker counts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Forwarded(pub BTreeMap<(ServiceId, BackendId), Traffic>);
+pub struct Forwarded {
+    /// By service and backend.
+    pub backends: BTreeMap<(ServiceId, BackendId), Traffic>,
+    /// The open connections of each address.
+    pub open: BTreeMap<EndpointId, u64>,
+}
 
-/// The numbers of one backend in [`Forwarded`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+/// The numbers of one backend or address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Traffic {
     /// Connections that began on this node.
     pub begun: u64,
     /// Connections open now.
     pub open: u64,
-    /// Bytes relayed. Only old daemons count them.
-    pub bytes: Bytes,
 }
 
 impl Forwarded {
     /// Removes the services and backends that `plan` lacks. The totals of a service must not fall,
     /// so all its removed backends share one entry.
     pub fn forget_removed(&mut self, plan: &Plan) {
-        let before = std::mem::take(&mut self.0);
+        let before = std::mem::take(&mut self.backends);
         for service in &plan.services {
             let present: BTreeSet<_> = service.backends.iter().copied().collect();
             let own = (service.id, BackendId(0))..=(service.id, BackendId(u64::MAX));
             for ((_, backend), traffic) in before.range(own) {
                 let backend = present.get(backend).copied().unwrap_or(BackendId(0));
-                let sum = self.0.entry((service.id, backend)).or_default();
+                let sum = self.backends.entry((service.id, backend)).or_default();
                 sum.begun += traffic.begun;
                 sum.open += traffic.open;
-                sum.bytes += traffic.bytes;
             }
         }
     }
 
     pub(crate) fn add_to(&self, sum: &mut Counters) {
-        for ((service, backend), traffic) in &self.0 {
+        for (endpoint, open) in &self.open {
+            sum.addresses.entry(*endpoint).or_default().open += open;
+        }
+        for ((service, backend), traffic) in &self.backends {
             let service = sum.services.entry(*service).or_default();
             let backend = sum.backends.entry(*backend).or_default();
-            for (connections, active, bytes) in [
-                (
-                    &mut service.connections,
-                    &mut service.active,
-                    &mut service.bytes,
-                ),
-                (
-                    &mut backend.connections,
-                    &mut backend.active,
-                    &mut backend.bytes,
-                ),
-            ] {
-                *connections += traffic.begun;
-                *active += traffic.open;
-                *bytes += traffic.bytes;
-            }
+            service.connections += traffic.begun;
+            service.active += traffic.open;
+            backend.connections += traffic.begun;
+            backend.active += traffic.open;
         }
     }
 }
@@ -282,4 +280,18 @@ pub const FIRST_BYTE_BOUNDS: [Duration; 9] = [
     Duration::from_secs(1),
     Duration::from_millis(2_500),
     Duration::from_secs(10),
+];
+
+/// Inclusive upper bounds of the buckets of [`ServiceCounters::queue_duration`].
+pub const QUEUE_DURATION_BOUNDS: [Duration; 10] = [
+    Duration::from_millis(5),
+    Duration::from_millis(25),
+    Duration::from_millis(100),
+    Duration::from_millis(250),
+    Duration::from_millis(500),
+    Duration::from_secs(1),
+    Duration::from_millis(2_500),
+    Duration::from_secs(5),
+    Duration::from_secs(10),
+    Duration::from_secs(60),
 ];

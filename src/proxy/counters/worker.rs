@@ -9,7 +9,7 @@ use strum::VariantArray;
 
 use super::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, Counters,
-    FIRST_BYTE_BOUNDS, Histogram, ServiceCounters, ServiceLoad,
+    FIRST_BYTE_BOUNDS, Histogram, QUEUE_DURATION_BOUNDS, ServiceCounters, ServiceLoad,
 };
 use super::unanswered::SharedUnansweredStreak;
 use crate::limits::load::TargetLoad;
@@ -34,6 +34,8 @@ pub(crate) struct WorkerServiceCounters {
     pub(crate) waiting: Count,
     /// 1 while clients wait because a limit of connections is reached.
     is_full: Count,
+    /// The accepted clients that wait for the service's limit.
+    pub(crate) awaiting_place: Count,
     rejected: [Count; Rejection::VARIANTS.len()],
     pub(crate) received: Count,
     pub(crate) sent: Count,
@@ -44,12 +46,12 @@ pub(crate) struct WorkerServiceCounters {
     latest_connects: [Count; CONNECT_DURATION_BOUNDS.len() + 1],
     connection_duration: WorkerHistogram<{ CONNECTION_DURATION_BOUNDS.len() + 1 }>,
     first_byte: WorkerHistogram<{ FIRST_BYTE_BOUNDS.len() + 1 }>,
+    queue_duration: WorkerHistogram<{ QUEUE_DURATION_BOUNDS.len() + 1 }>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct WorkerBackendCounters {
     pub(crate) connections: Count,
-    pub(crate) active: Count,
     connect_failures: [Count; ConnectFailure::VARIANTS.len()],
     pub(crate) received: Count,
     pub(crate) sent: Count,
@@ -73,7 +75,7 @@ pub(crate) struct TargetCounters {
 impl TargetCounters {
     pub(crate) fn count_unanswered(&self) {
         self.backend.unanswered.add(1);
-        self.unanswered_streak.add_one();
+        self.unanswered_streak.add_one(crate::model::clock::now());
     }
 }
 
@@ -121,7 +123,7 @@ impl WorkerCounters {
             let sum = sums.entry(id).or_default();
             sum.connections += service.connections.get();
             sum.active += service.active.get();
-            sum.clients_wait |= service.is_full.get() > 0;
+            sum.clients_wait |= service.has_waiting_clients();
         }
     }
 
@@ -144,6 +146,10 @@ impl WorkerCounters {
 }
 
 impl WorkerServiceCounters {
+    fn has_waiting_clients(&self) -> bool {
+        self.is_full.get() + self.awaiting_place.get() > 0
+    }
+
     pub(crate) fn set_full(&self, is_full: bool) {
         self.is_full.set(is_full.into());
     }
@@ -171,6 +177,12 @@ impl WorkerServiceCounters {
             .count(bucket(&FIRST_BYTE_BOUNDS, waited), waited);
     }
 
+    /// Counts a client that leaves the backend queue, with or without a place.
+    pub(crate) fn count_queued(&self, waited: Duration) {
+        self.queue_duration
+            .count(bucket(&QUEUE_DURATION_BOUNDS, waited), waited);
+    }
+
     /// For each bucket the number of connects and the duration of the latest one.
     pub(crate) fn connects(&self) -> impl Iterator<Item = (u64, Duration)> {
         self.connect_duration
@@ -188,7 +200,7 @@ impl WorkerServiceCounters {
         sum.connections += self.connections.get();
         sum.active += self.active.get();
         sum.waiting += self.waiting.get();
-        sum.full_workers += self.is_full.get();
+        sum.full_workers += u64::from(self.has_waiting_clients());
         add_all(&mut sum.rejected, &self.rejected);
         sum.bytes.received += self.received.get();
         sum.bytes.sent += self.sent.get();
@@ -198,6 +210,7 @@ impl WorkerServiceCounters {
         self.connection_duration
             .add_to(&mut sum.connection_duration);
         self.first_byte.add_to(&mut sum.first_byte);
+        self.queue_duration.add_to(&mut sum.queue_duration);
     }
 }
 
@@ -221,7 +234,6 @@ impl WorkerBackendCounters {
         sum.replies += self.replies.get();
         sum.reply_microseconds += self.reply_nanoseconds.get() / 1000;
         sum.connections += self.connections.get();
-        sum.active += self.active.get();
         add_all(&mut sum.connect_failures, &self.connect_failures);
         sum.bytes.received += self.received.get();
         sum.bytes.sent += self.sent.get();

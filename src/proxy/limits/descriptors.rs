@@ -20,7 +20,7 @@ impl DescriptorBudget {
     /// `max_connections` leaves, or without that option a small share.
     pub fn new(descriptors: u64, settings: &config::Proxy, listeners: usize) -> Self {
         let workers = count_workers(settings);
-        let of_workers = workers * (DESCRIPTORS_PER_WORKER + listeners);
+        let of_workers = count_descriptors_of_workers(settings, listeners);
         let descriptors = usize::try_from(descriptors).unwrap_or(usize::MAX);
         let pairs = descriptors.saturating_sub(RESERVED_DESCRIPTORS + of_workers) / 2;
         let spare_pairs = match settings.max_connections {
@@ -33,6 +33,13 @@ impl DescriptorBudget {
             clients: (pairs - pipes_per_worker * workers).clamp(1, most),
             pipes_per_worker,
         }
+    }
+
+    /// The lowest limit of open files with which a new daemon can take over this number of `sockets`.
+    /// It may use half of the reserve, so that a full node can get further workers or listeners.
+    pub fn needed_for_handover(sockets: usize, settings: &config::Proxy, listeners: usize) -> u64 {
+        let of_workers = count_descriptors_of_workers(settings, listeners);
+        sockets.saturating_add(of_workers + RESERVED_DESCRIPTORS / 2) as u64
     }
 
     /// Raises the soft limit of open files to the hard limit, and divides that. Logs a warning if
@@ -58,6 +65,10 @@ impl DescriptorBudget {
         );
         budget
     }
+}
+
+fn count_descriptors_of_workers(settings: &config::Proxy, listeners: usize) -> usize {
+    count_workers(settings) * (DESCRIPTORS_PER_WORKER + listeners)
 }
 
 /// The number of the proxy's threads: as configured, or one for each core.

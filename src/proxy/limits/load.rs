@@ -42,6 +42,8 @@ impl Load {
 #[derive(Debug)]
 pub(crate) struct TargetLoad {
     pub(crate) connections: Load,
+    /// The connections that were established.
+    pub(crate) total: Load,
     places: AtomicUsize,
     elsewhere: AtomicUsize,
     draining: AtomicUsize,
@@ -52,6 +54,7 @@ impl Default for TargetLoad {
     fn default() -> Self {
         Self {
             connections: Load::default(),
+            total: Load::default(),
             places: usize::MAX.into(),
             elsewhere: 0.into(),
             draining: 0.into(),

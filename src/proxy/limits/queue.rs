@@ -2,10 +2,13 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::load::Load;
 use crate::model::ticket::Ticket;
+use chinthe_core::Time;
 
 /// The clients that wait for a place, grouped by their demand `D`: the places that they can use.
 /// A client whose demand can't be met delays no client with another demand.
@@ -34,10 +37,12 @@ impl<D: Ord> Queue<D> {
         self.length.open() == 0
     }
 
-    /// Calls `visit` with each demand and its number of tickets.
-    pub(crate) fn count(&self, mut visit: impl FnMut(&D, usize)) {
+    /// Calls `visit` with each demand, its number of tickets, and the arrival of the oldest one.
+    pub(crate) fn count(&self, mut visit: impl FnMut(&D, usize, Time)) {
         for (demand, group) in self.lock().iter() {
-            visit(demand, group.len());
+            if let Some(oldest) = group.first() {
+                visit(demand, group.len(), oldest.arrived_at);
+            }
         }
     }
 
@@ -94,6 +99,37 @@ impl<D: Ord> Queue<D> {
     }
 }
 
+/// The arrival of the first client that has got no place, since the last one that got a place.
+/// See [`BackendLoad::longest_wait`](chinthe_core::BackendLoad::longest_wait).
+#[derive(Debug)]
+pub(crate) struct FirstUnplaced(AtomicU64);
+
+impl Default for FirstUnplaced {
+    fn default() -> Self {
+        Self(Self::NONE.into())
+    }
+}
+
+impl FirstUnplaced {
+    const NONE: u64 = u64::MAX;
+
+    pub(crate) fn record(&self, arrived_at: Time) {
+        self.0.fetch_min(arrived_at.as_nanos(), Relaxed);
+    }
+
+    pub(crate) fn clear(&self) {
+        // A write for each connection would take the cache line from the other workers.
+        if self.get().is_some() {
+            self.0.store(Self::NONE, Relaxed);
+        }
+    }
+
+    pub(crate) fn get(&self) -> Option<Time> {
+        let nanos = self.0.load(Relaxed);
+        (nanos != Self::NONE).then(|| Time::from_nanos(nanos))
+    }
+}
+
 /// Returns whether the ticket was there. The next [`Queue::serve`] removes an empty group.
 fn remove<D: Ord>(tickets: &mut BTreeMap<D, BTreeSet<Ticket>>, ticket: Ticket, demand: &D) -> bool {
     tickets
@@ -104,7 +140,6 @@ fn remove<D: Ord>(tickets: &mut BTreeMap<D, BTreeSet<Ticket>>, ticket: Ticket, d
 #[cfg(test)]
 mod tests {
     use super::*;
-    use chinthe_core::Time;
 
     #[test]
     fn the_oldest_clients_whose_demands_can_be_met_get_the_places() {

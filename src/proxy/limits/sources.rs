@@ -83,6 +83,13 @@ impl SourceCounts {
     }
 }
 
+impl SourcePermit {
+    /// Leaves the connection counted for as long as this process runs.
+    pub(crate) fn keep(self) {
+        std::mem::forget(self);
+    }
+}
+
 impl Drop for SourcePermit {
     fn drop(&mut self) {
         if let Entry::Occupied(mut count) = self.counts.lock().sources.entry(self.source) {
@@ -134,6 +141,18 @@ mod tests {
         assert!(other.is_some());
         drop((permits, other));
         assert!(counts.lock().sources.is_empty());
+    }
+
+    #[test]
+    fn a_connection_that_has_moved_to_a_new_daemon_still_counts_for_its_source() {
+        let counts = Arc::new(SourceCounts::default());
+        let limits = SourceLimits {
+            open: Some(1),
+            rate: None,
+        };
+        let take = || counts.take_permit(source("192.0.2.1"), limits, NOW);
+        take().expect("a free permit").keep();
+        assert!(take().is_none());
     }
 
     #[test]

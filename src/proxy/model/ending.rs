@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
 use super::record::{Bytes, CloseReason};
@@ -10,8 +11,14 @@ use super::record::{Bytes, CloseReason};
 /// closes at once.
 const NO_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A connection counts as unanswered after this time without the first reply, although it stays open.
+/// Otherwise a hung backend with patient clients would be noticed only after `timeout.server`.
+pub(crate) const LONGEST_REPLY_TIME: Duration = Duration::from_secs(50);
+
 /// How a connection that had a backend has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray, Serialize, Deserialize,
+)]
 #[strum(serialize_all = "snake_case")]
 pub enum Ending {
     /// Both sides have ended their streams.
@@ -32,31 +39,42 @@ pub enum Ending {
     Cut,
 }
 
-/// Whether a backend has sent a byte on a connection. Unlike an [`Ending`], this depends neither on
-/// the time nor on which side has closed first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Whether a backend has replied on a connection. Unlike an [`Ending`], this doesn't depend on which
+/// side has closed first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
     /// No side has sent a byte.
     NotAsked,
     /// Only the client has sent bytes.
     Awaited,
-    /// The client has ended its stream, too. It has probably given up, and a backend that hangs would
-    /// keep the connection open until a timeout. So the connection already counts as unanswered.
+    /// The client has also ended its stream, or has waited for [`LONGEST_REPLY_TIME`]. A backend that hangs
+    /// would keep the connection open until a timeout. So the connection already counts as unanswered.
     Missed,
-    /// The backend has sent bytes.
+    /// The backend has sent the last bytes.
     Received,
+    /// The backend has sent bytes, but the client has sent the last ones.
+    AwaitedAgain,
 }
 
 impl Reply {
-    /// The state after these bytes were relayed.
+    /// The state after these bytes were relayed. Bytes that pass at the same time are no reply to
+    /// each other.
+    #[inline]
     pub(crate) fn after(self, bytes: Bytes, has_client_ended: bool) -> Self {
         match self {
+            _ if bytes.sent > 0 && bytes.received > 0 => Self::AwaitedAgain,
             _ if bytes.sent > 0 => Self::Received,
-            Self::NotAsked if bytes.received == 0 => self,
+            Self::NotAsked | Self::Received if bytes.received == 0 => self,
             Self::NotAsked | Self::Awaited if has_client_ended => Self::Missed,
             Self::NotAsked | Self::Awaited => Self::Awaited,
-            Self::Missed | Self::Received => self,
+            Self::Missed => self,
+            Self::Received | Self::AwaitedAgain => Self::AwaitedAgain,
         }
+    }
+
+    /// Whether the client has sent the last bytes.
+    pub(crate) fn is_outstanding(self) -> bool {
+        matches!(self, Self::Awaited | Self::Missed | Self::AwaitedAgain)
     }
 }
 
@@ -66,7 +84,7 @@ impl Reply {
 ///   Silent ──▶ Requested ──▶ Replied        A backend may also reply to a silent client.
 ///     └────────────┴────────────┴──▶ Ends   after the client timeout, or if the backend closes without a reply
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Exchange {
     /// No side has sent a byte.
     Silent,

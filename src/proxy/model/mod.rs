@@ -2,8 +2,10 @@
 
 pub(crate) mod clock;
 pub(crate) mod ending;
+pub(crate) mod hello;
 pub(crate) mod plan;
 pub(crate) mod record;
 pub(crate) mod report;
+pub(crate) mod routes;
 pub(crate) mod source;
 pub(crate) mod ticket;

@@ -3,8 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
+use super::record::LoggedService;
 use super::source::SourceLimits;
-use chinthe_config::{ConnectionLog, IpNet, Service, Timeouts};
+use chinthe_config::{Config, ConnectionLog, IpNet, NameRoutes, Service, Timeouts};
 use chinthe_core::{BackendId, ServiceId};
 
 /// The services to proxy.
@@ -12,6 +15,9 @@ use chinthe_core::{BackendId, ServiceId};
 pub struct Plan {
     /// In any order.
     pub services: Vec<ServicePlan>,
+    /// The listeners that several services share. Each one is opened for one of its services, which
+    /// also counts the clients that get none.
+    pub routes: Vec<NameRoutes>,
 }
 
 /// One service of a [`Plan`].
@@ -32,11 +38,13 @@ pub struct ServicePlan {
     pub accept_proxy: Arc<[IpNet]>,
     /// Whether backends get each client at the port that it has used.
     pub keep_port: bool,
+    /// Whether the protocol has replies, so that a backend without any is faulty.
+    pub replies: bool,
     /// Time without data until TCP looks for the other side. `None` if the timeouts end all
     /// connections before that.
     pub keepalive: Option<Duration>,
     /// Set if its finished connections are logged, for the names in the log.
-    pub logged: Option<Arc<Service>>,
+    pub logged: Option<Arc<LoggedService>>,
     /// Timeouts of the service's connections.
     pub timeouts: Timeouts,
     /// Ids of the service's backends.
@@ -44,8 +52,8 @@ pub struct ServicePlan {
 }
 
 impl Plan {
-    /// The plan for the `services` of a configuration.
-    pub fn new(services: &[Service]) -> Self {
+    /// The plan for the services of a configuration.
+    pub fn new(config: &Config) -> Self {
         let plan = |service: &Service| ServicePlan {
             id: service.id,
             max_connections: service.max_connections,
@@ -57,14 +65,57 @@ impl Plan {
             deny: service.deny.clone().into(),
             accept_proxy: service.accept_proxy.clone().into(),
             keep_port: service.keep_port,
+            replies: service.replies,
             keepalive: Some(service.keepalive)
                 .filter(|time| *time < service.timeout.client.max(service.timeout.server)),
-            logged: (service.log != ConnectionLog::None).then(|| Arc::new(service.clone())),
+            logged: (service.log != ConnectionLog::None).then(|| Arc::new(service.into())),
             timeouts: service.timeout,
             backends: service.backends.iter().map(|b| b.id).collect(),
         };
         Self {
-            services: services.iter().map(plan).collect(),
+            services: config.services.iter().map(plan).collect(),
+            routes: config.name_routes.clone(),
+        }
+    }
+}
+
+/// The options that the connections of a service keep if the file of a new daemon lacks the service.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MovedService {
+    pub(crate) id: ServiceId,
+    /// See [`Pool::closes_lost`](chinthe_core::Pool::closes_lost).
+    pub(crate) closes_lost: bool,
+    keep_port: bool,
+    keepalive: Option<Duration>,
+    timeouts: Timeouts,
+}
+
+impl MovedService {
+    pub(crate) fn new(plan: &ServicePlan, closes_lost: bool) -> Self {
+        Self {
+            id: plan.id,
+            closes_lost,
+            keep_port: plan.keep_port,
+            keepalive: plan.keepalive,
+            timeouts: plan.timeouts,
+        }
+    }
+
+    /// The plan of a removed service, which gets no new clients.
+    pub(crate) fn to_plan(&self) -> ServicePlan {
+        ServicePlan {
+            id: self.id,
+            max_connections: None,
+            source_limits: SourceLimits::NONE,
+            allow: Arc::default(),
+            deny: Arc::default(),
+            accept_proxy: Arc::default(),
+            keep_port: self.keep_port,
+            replies: false,
+            keepalive: self.keepalive,
+            logged: None,
+            timeouts: self.timeouts,
+            backends: Vec::new(),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! What the connection log and the list of open connections have for one connection.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,14 +8,36 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::report::Rejection;
-use chinthe_config::Service;
+use chinthe_config::{ConnectionLog, Service};
 use chinthe_core::{BackendId, ServiceId};
+
+/// What the connection log needs of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoggedService {
+    /// The service's name.
+    pub name: String,
+    /// The format of the lines.
+    pub log: ConnectionLog,
+    /// The names of the backends.
+    pub backends: BTreeMap<BackendId, String>,
+}
+
+impl From<&Service> for LoggedService {
+    fn from(service: &Service) -> Self {
+        let backends = service.backends.iter();
+        Self {
+            name: service.name.clone(),
+            log: service.log,
+            backends: backends.map(|one| (one.id, one.name.clone())).collect(),
+        }
+    }
+}
 
 /// A finished connection of a service with a connection log.
 #[derive(Debug)]
 pub struct ConnectionRecord {
     /// The service, as it was configured when the client was accepted.
-    pub service: Arc<Service>,
+    pub service: Arc<LoggedService>,
     /// `None` if the client had reset the connection by then.
     pub client: Option<SocketAddr>,
     /// `None` if no backend was connected.
@@ -36,7 +59,7 @@ pub struct ConnectionRecord {
 }
 
 impl ConnectionRecord {
-    pub(crate) fn new(service: Arc<Service>, client: Option<SocketAddr>) -> Self {
+    pub(crate) fn new(service: Arc<LoggedService>, client: Option<SocketAddr>) -> Self {
         Self {
             service,
             client,
@@ -50,10 +73,61 @@ impl ConnectionRecord {
             node_connections: 0,
         }
     }
+
+    /// The record for a new daemon, with the name of the connection's `backend`.
+    pub(crate) fn export(&self, backend: Option<BackendId>) -> MovedRecord {
+        let named = backend.and_then(|id| Some((id, self.service.backends.get(&id)?.clone())));
+        MovedRecord {
+            service: LoggedService {
+                name: self.service.name.clone(),
+                log: self.service.log,
+                backends: named.into_iter().collect(),
+            },
+            client: self.client,
+            served: self.served,
+            retries: self.retries,
+            bytes: self.bytes,
+            has_client_timed_out: self.end == CloseReason::ClientTimeout,
+        }
+    }
+}
+
+/// The [`ConnectionRecord`] of an open connection on its way to a new daemon.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MovedRecord {
+    service: LoggedService,
+    client: Option<SocketAddr>,
+    served: Option<Served>,
+    retries: u32,
+    bytes: Bytes,
+    has_client_timed_out: bool,
+}
+
+impl MovedRecord {
+    /// The record refers to the `configured` service of the new daemon, unless that lacks its backend.
+    pub(crate) fn import(self, configured: Option<&Arc<LoggedService>>) -> Box<ConnectionRecord> {
+        let has_backend = |service: &&Arc<LoggedService>| {
+            let mut ids = self.service.backends.keys();
+            ids.all(|id| service.backends.contains_key(id))
+        };
+        let configured = configured.filter(has_backend).cloned();
+        let service = configured.unwrap_or_else(|| Arc::new(self.service));
+        Box::new(ConnectionRecord {
+            served: self.served,
+            retries: self.retries,
+            bytes: self.bytes,
+            end: if self.has_client_timed_out {
+                CloseReason::ClientTimeout
+            } else {
+                CloseReason::Closed
+            },
+            ..ConnectionRecord::new(service, self.client)
+        })
+    }
 }
 
 /// The backend of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Served {
     /// The backend's id.
     pub backend: BackendId,
@@ -130,7 +204,7 @@ impl std::ops::AddAssign for Bytes {
 }
 
 /// An open TCP connection of a client.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenConnection {
     /// The service that has accepted it.
     pub service: ServiceId,

@@ -41,6 +41,11 @@ pub enum ProxyReport {
         /// The service.
         service: ServiceId,
     },
+    /// A client was closed because the backends that it may get are usable, but have no free place.
+    BackendsFull {
+        /// The service.
+        service: ServiceId,
+    },
     /// Clients wait because a limit of connections is reached. Each worker reports it at most once
     /// per second.
     Full {
@@ -104,9 +109,22 @@ pub enum Rejection {
     NotAllowed,
     /// The PROXY header was malformed, or did not arrive in time.
     ProxyHeader,
+    /// The backends were usable, but at their `max_connections` until the queue timeout was over.
+    BackendFull,
+    /// No enabled service at the address is for the client's TLS server name.
+    ServerName,
 }
 
 impl Rejection {
+    /// The report for the driver, if the state of the service's backends is the reason.
+    pub(crate) fn to_report(self, service: ServiceId) -> Option<ProxyReport> {
+        match self {
+            Self::NoBackend => Some(ProxyReport::NoBackend { service }),
+            Self::BackendFull => Some(ProxyReport::BackendsFull { service }),
+            _ => None,
+        }
+    }
+
     /// The name in logs and metrics.
     pub fn as_str(self) -> &'static str {
         self.into()

@@ -164,7 +164,7 @@ impl SourcePorts {
                 return Ok((self.search(request, &lease.set)?, lease));
             };
             match connect::start(request.destination, Some(port), request.congestion_control) {
-                // Another program or an old daemon has the port, or the backend has no timestamps.
+                // Another program or a connection from before an upgrade has the port, or the backend has no timestamps.
                 Err(NO_PORT) => {
                     lease.blocked_since = Some(lease.choice.waiting_since.unwrap_or(request.now));
                     refusals += 1;

@@ -306,6 +306,14 @@ mod tests {
     }
 
     #[test]
+    fn a_pool_is_idle_when_its_released_ports_have_expired() {
+        let mut backend = Backend::new();
+        assert!(backend.connect(1).0.port.is_some());
+        assert!(!backend.pool.is_idle(backend.now));
+        assert!(backend.pool.is_idle(backend.now + EXPIRY));
+    }
+
+    #[test]
     fn reuse_pauses_for_a_minute_if_only_reused_ports_fail() {
         for every in [1, 4] {
             let mut backend = Backend::new();

@@ -139,15 +139,18 @@ fn has_room(socket: &Socket, source: IpAddr, client: SocketAddr) -> io::Result<b
     if queued == 0 {
         return Ok(true);
     }
-    let size = socket.send_buffer_size()?;
-    if queued < size / 4 {
-        return Ok(true);
-    }
-    Ok(match neighbour::next_hop(source, client) {
-        NextHop::Resolved => true,
-        NextHop::Unknown => queued < size / 2,
-        NextHop::Silent => false,
-    })
+    let next_hop = || neighbour::next_hop(source, client);
+    Ok(may_queue(queued, socket.send_buffer_size()?, next_hop))
+}
+
+/// Whether a further datagram may enter a buffer of `size` bytes that has `queued` ones.
+fn may_queue(queued: usize, size: usize, next_hop: impl FnOnce() -> NextHop) -> bool {
+    queued < size / 4
+        || match next_hop() {
+            NextHop::Resolved => true,
+            NextHop::Unknown => queued < size / 2,
+            NextHop::Silent => false,
+        }
 }
 
 /// Sends one datagram from the local address `source`. Fails with `WouldBlock` if the send buffer
@@ -171,4 +174,18 @@ pub(crate) fn send(
             .with_control(&control.0),
         0,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_client_gets_a_quarter_of_the_send_buffer_and_an_unknown_one_half() {
+        let hops = || [NextHop::Silent, NextHop::Unknown, NextHop::Resolved];
+        let admits = |queued| hops().map(|hop| may_queue(queued, 100, || hop));
+        assert_eq!(admits(24), [true, true, true]);
+        assert_eq!(admits(25), [false, true, true]);
+        assert_eq!(admits(50), [false, false, true]);
+    }
 }

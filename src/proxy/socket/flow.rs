@@ -1,7 +1,11 @@
 //! One direction of a proxied connection: reads from one side and writes to the other.
 
+use std::ops::Range;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
+use super::attachments::{Incoming, Outgoing};
 use super::read_ahead::ReadAhead;
 use super::side::{Pipe, Pipes, Read, Side};
 
@@ -22,6 +26,11 @@ impl TransferBuffers {
             pipes: Pipes::new(pipes),
             was_spliced: false,
         }
+    }
+
+    /// Memory that is free until the next transfer.
+    pub(crate) fn scratch(&mut self) -> &mut [u8] {
+        &mut self.buffer
     }
 }
 
@@ -48,7 +57,18 @@ pub(crate) struct Flow {
     unsent: Option<Box<Unsent>>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+/// A [`Flow`] on its way to a new daemon.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MovedFlow {
+    state: FlowState,
+    /// The socket options that go with it stay in force.
+    read_ahead: ReadAhead,
+    has_ended_first: bool,
+    /// The position among the attached bytes.
+    unsent: Range<usize>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 enum FlowState {
     #[default]
     Open,
@@ -226,6 +246,41 @@ impl Flow {
 
     pub(crate) fn is_abandoned(&self) -> bool {
         self.state == FlowState::Abandoned
+    }
+
+    pub(crate) fn export(self, out: &mut Outgoing) -> MovedFlow {
+        let unsent = match self.unsent.map(|unsent| *unsent) {
+            None => 0..0,
+            Some(Unsent::Bytes { bytes, written }) => out.add_bytes(&bytes[written..]),
+            Some(Unsent::Piped { pipe, left }) => {
+                let start = out.bytes.len();
+                pipe.drain_into(&mut out.bytes);
+                if out.bytes.len() == start + left {
+                    start..start + left
+                } else {
+                    // No attachment has this position, so the new daemon cuts the connection.
+                    usize::MAX - left..usize::MAX
+                }
+            }
+        };
+        MovedFlow {
+            state: self.state,
+            read_ahead: self.read_ahead,
+            has_ended_first: self.has_ended_first,
+            unsent,
+        }
+    }
+
+    /// `None` if the unsent data is missing.
+    pub(crate) fn import(moved: &MovedFlow, attachments: &Incoming) -> Option<Self> {
+        let bytes = attachments.bytes.get(moved.unsent.clone())?.to_vec();
+        Some(Self {
+            state: moved.state,
+            method: Method::default(),
+            read_ahead: moved.read_ahead,
+            has_ended_first: moved.has_ended_first,
+            unsent: (!bytes.is_empty()).then(|| Box::new(Unsent::Bytes { bytes, written: 0 })),
+        })
     }
 
     fn copy(&mut self, from: &mut Side, to: &mut Side, buffer: &mut [u8], progress: &mut Progress) {

@@ -3,13 +3,16 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{datagram, side};
 use crate::model::plan::ServiceIndex;
 use crate::model::report::{ReportLimiter, SampleLimiter};
-use crate::model::ticket::Ticket;
+use crate::model::routes::Routes;
+use crate::model::ticket::{Places, Ticket};
 use chinthe_config::Transport;
 
 /// Opens a non-blocking listener for one worker.
@@ -101,12 +104,26 @@ fn new_socket(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
+/// Identifies a listening socket in all processes that have it: the number of its inode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct ListenerId(u64);
+
+impl ListenerId {
+    pub(crate) fn of(socket: &Socket) -> io::Result<Self> {
+        Ok(Self(rustix::fs::fstat(socket)?.st_ino))
+    }
+}
+
 /// A listening socket of one worker.
 pub(crate) struct Listener {
+    pub(crate) id: ListenerId,
     /// Identifies the listener in epoll events.
     pub(crate) number: usize,
     pub(crate) service: ServiceIndex,
     pub(crate) socket: Socket,
+    pub(crate) address: SocketAddr,
+    /// Set if the server name chooses the service of each client.
+    pub(crate) routes: Option<Arc<Routes>>,
     /// The port, if the listener receives datagrams.
     pub(crate) udp_port: Option<u16>,
     /// New clients may be waiting: set by an event, reset when all are accepted or have tickets.
@@ -121,6 +138,15 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
+    /// What a client needs to be accepted.
+    #[inline]
+    pub(crate) fn places(&self) -> Places {
+        match self.routes {
+            Some(_) => Places::Node,
+            None => Places::NodeAndService(self.service),
+        }
+    }
+
     /// How many TCP clients wait in the kernel's queue.
     pub(crate) fn queue_length(&self) -> usize {
         // For a listener the kernel puts this number into `tcpi_unacked`, at the bytes 24 to 27.

@@ -1,5 +1,6 @@
 //! Non-blocking sockets, and the transfer of bytes between them.
 
+pub(crate) mod attachments;
 pub(crate) mod connect;
 pub(crate) mod datagram;
 pub(crate) mod flow;

@@ -11,6 +11,7 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use libc::{IPPROTO_TCP, SO_RCVLOWAT, SOL_SOCKET, TCP_NOTSENT_LOWAT, c_int};
+use serde::{Deserialize, Serialize};
 
 use super::side::{PIPE_SIZE, Side};
 
@@ -52,7 +53,7 @@ const SO_BUF_LOCK: c_int = 72;
 const RECEIVE_BUFFER_LOCK: usize = 2;
 
 /// How far the source of one direction may be ahead of its target.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct ReadAhead {
     /// 0 before the limit applies, 1 to [`STEPS`] while it does, and more afterwards.
     step: u8,

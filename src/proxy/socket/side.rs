@@ -13,14 +13,20 @@ use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token};
 use rustix::net::{RecvFlags, SendFlags};
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
+use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
 
+use super::attachments::{Incoming, Outgoing};
 use crate::model::record::Bytes;
 
 /// A connection has failed after this many keepalive probes without an answer.
 const KEEPALIVES: u32 = 3;
 /// The kernel's limit for `TCP_KEEPIDLE`.
 const MAX_KEEPALIVE: Duration = Duration::from_secs(32_767);
+/// The kernel's limit for `TCP_KEEPCNT`.
+const MAX_KEEPALIVES: u32 = 127;
+/// The kernel's shortest time between two keepalive probes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A socket and its readiness.
 ///
@@ -50,9 +56,25 @@ pub(crate) struct Side {
     nagle: Nagle,
 }
 
+/// A [`Side`] on its way to a new daemon. epoll reports a socket's present state when it is registered,
+/// so no event is lost meanwhile.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MovedSide {
+    /// The position among the attachments.
+    socket: usize,
+    readable: bool,
+    writable: bool,
+    watches_writable: bool,
+    read_closed: bool,
+    has_error: bool,
+    has_urgent_data: bool,
+    is_reset: bool,
+    nagle: Nagle,
+}
+
 /// The state of Nagle's algorithm. It would only delay the proxy's pieces, but it never delays the
 /// first one. So a connection with one request saves the system call that switches it off.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Nagle {
     BeforeFirstWrite,
     AfterFirstWrite,
@@ -85,14 +107,14 @@ impl Side {
         token: Token,
         tag: u32,
     ) -> io::Result<Self> {
-        registry.register(&mut SourceFd(&socket.as_raw_fd()), token, READABLE)?;
         // The socket has inherited `TCP_NODELAY` from its listener.
-        Ok(Self {
+        let side = Self {
             writable: true,
             watches_writable: false,
             nagle: Nagle::Off,
             ..Self::new(socket, tag)
-        })
+        };
+        side.register(registry, token).map(|()| side)
     }
 
     /// Registers a connecting socket. It becomes writable when the connect succeeds or fails.
@@ -102,12 +124,48 @@ impl Side {
         token: Token,
         tag: u32,
     ) -> io::Result<Self> {
-        registry.register(
-            &mut SourceFd(&socket.as_raw_fd()),
-            token,
-            READABLE | Interest::WRITABLE,
-        )?;
-        Ok(Self::new(socket, tag))
+        let side = Self::new(socket, tag);
+        side.register(registry, token).map(|()| side)
+    }
+
+    #[inline]
+    pub(crate) fn register(&self, registry: &Registry, token: Token) -> io::Result<()> {
+        let interest = if self.watches_writable {
+            READABLE | Interest::WRITABLE
+        } else {
+            READABLE
+        };
+        registry.register(&mut SourceFd(&self.socket.as_raw_fd()), token, interest)
+    }
+
+    pub(crate) fn export(self, out: &mut Outgoing, registry: &Registry) -> MovedSide {
+        MovedSide {
+            socket: out.add_socket(self.socket, registry),
+            readable: self.readable,
+            writable: self.writable,
+            watches_writable: self.watches_writable,
+            read_closed: self.read_closed,
+            has_error: self.has_error,
+            has_urgent_data: self.has_urgent_data,
+            is_reset: self.is_reset,
+            nagle: self.nagle,
+        }
+    }
+
+    /// [`register`](Self::register) has to follow. `None` if the socket is missing.
+    pub(crate) fn import(moved: &MovedSide, attachments: &Incoming, tag: u32) -> Option<Self> {
+        Some(Self {
+            socket: attachments.take_socket(moved.socket)?,
+            tag,
+            readable: moved.readable,
+            writable: moved.writable,
+            watches_writable: moved.watches_writable,
+            read_closed: moved.read_closed,
+            has_error: moved.has_error,
+            has_urgent_data: moved.has_urgent_data,
+            is_reset: moved.is_reset,
+            nagle: moved.nagle,
+        })
     }
 
     fn new(socket: TcpStream, tag: u32) -> Self {
@@ -149,14 +207,6 @@ impl Side {
         Bytes { received, sent }
     }
 
-    /// How often in a row the kernel has sent the same data again without an acknowledgement
-    /// (`tcpi_retransmits`). Probes of a closed receive window don't count.
-    pub(crate) fn retransmissions(&self) -> u8 {
-        let [first, ..] = tcp_info(&self.socket);
-        let [_, _, retransmissions, ..] = first.to_ne_bytes();
-        retransmissions
-    }
-
     /// The shortest round trip to the peer that the kernel has measured (`tcpi_min_rtt`).
     pub(crate) fn shortest_round_trip(&self) -> Duration {
         let [.., last] = tcp_info(&self.socket);
@@ -167,12 +217,53 @@ impl Side {
     /// After `time` without data, TCP asks the peer whether it is still there. After twice this
     /// time without an answer the connection has failed.
     pub(crate) fn send_keepalives(&self, time: Duration) {
-        let time = time.min(MAX_KEEPALIVE);
-        let interval = (time / KEEPALIVES).max(Duration::from_secs(1));
+        let (time, interval) = keepalive_times(time);
+        self.set_keepalive(time, interval, KEEPALIVES);
+    }
+
+    /// Lets TCP send a keepalive probe once per second, the first one as soon as the peer has been
+    /// silent for a second. [`end_probes`](Self::end_probes) has to follow.
+    pub(crate) fn begin_probes(&self) {
+        // The kernel can act on the new time at once, so the other two options come first.
+        let patient = TcpKeepalive::new()
+            .with_interval(PROBE_INTERVAL)
+            .with_retries(MAX_KEEPALIVES);
+        let _ = SockRef::from(&self.socket).set_tcp_keepalive(&patient);
+        self.set_keepalive(PROBE_INTERVAL, PROBE_INTERVAL, MAX_KEEPALIVES);
+    }
+
+    /// Returns to the service's `keepalive`. A silent peer keeps the time that it had without the probes.
+    pub(crate) fn end_probes(&self, keepalive: Option<Duration>) {
+        let Some((time, interval)) = keepalive.map(keepalive_times) else {
+            let _ = SockRef::from(&self.socket).set_keepalive(false);
+            return;
+        };
+        // The kernel keeps its count of unanswered probes, so the remaining ones come on top.
+        let (unanswered, silence) = self.unanswered_probes();
+        let past = silence.saturating_sub(time).as_secs() / interval.as_secs();
+        let remaining = KEEPALIVES.saturating_sub(past.try_into().unwrap_or(u32::MAX));
+        self.set_keepalive(
+            time,
+            interval,
+            (unanswered + remaining).clamp(KEEPALIVES, MAX_KEEPALIVES),
+        );
+    }
+
+    /// `tcpi_probes`, and the shorter one of `tcpi_last_data_recv` and `tcpi_last_ack_recv`.
+    fn unanswered_probes(&self) -> (u32, Duration) {
+        let info = tcp_info(&self.socket).map(u64::to_ne_bytes);
+        let [.., a, b, c, d] = info[6];
+        let since_data = u32::from_ne_bytes([a, b, c, d]);
+        let [a, b, c, d, ..] = info[7];
+        let silence = since_data.min(u32::from_ne_bytes([a, b, c, d]));
+        (info[0][3].into(), Duration::from_millis(silence.into()))
+    }
+
+    fn set_keepalive(&self, time: Duration, interval: Duration, retries: u32) {
         let keepalive = TcpKeepalive::new()
             .with_time(time)
             .with_interval(interval)
-            .with_retries(KEEPALIVES);
+            .with_retries(retries);
         // Fails only if the connection has failed already.
         let _ = SockRef::from(&self.socket).set_tcp_keepalive(&keepalive);
     }
@@ -208,6 +299,11 @@ impl Side {
             )
         };
         self.has_error || self.read_closed && is_empty()
+    }
+
+    /// Whether the peer has sent data that is still unread, or its end of stream.
+    pub(crate) fn has_unread_input(&self) -> bool {
+        rustix::net::recv(&self.socket, &mut [0; 1][..], RecvFlags::PEEK).is_ok()
     }
 
     /// Reads once. A short read has emptied the socket, so no further call is needed to find that
@@ -356,6 +452,12 @@ impl Side {
     }
 }
 
+/// The values of `TCP_KEEPIDLE` and `TCP_KEEPINTVL` for a service's `keepalive`.
+fn keepalive_times(time: Duration) -> (Duration, Duration) {
+    let time = time.min(MAX_KEEPALIVE);
+    (time, (time / KEEPALIVES).max(PROBE_INTERVAL))
+}
+
 /// Repeats a system call that a signal has interrupted.
 fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
@@ -408,6 +510,14 @@ pub(crate) struct Pipe {
     read_end: OwnedFd,
     write_end: OwnedFd,
     _existing: Arc<()>,
+}
+
+impl Pipe {
+    /// Appends the data in the pipe to `bytes`.
+    pub(super) fn drain_into(self, bytes: &mut Vec<u8>) {
+        // The read ends with `EAGAIN`. The caller notices a missing part by the length.
+        let _ = io::Read::read_to_end(&mut io::PipeReader::from(self.read_end), bytes);
+    }
 }
 
 impl Pipes {

@@ -1,12 +1,17 @@
 //! One proxied connection, from the accepted client to the last byte.
 
+mod by_name;
+pub(crate) mod moved;
+
 use std::io::{ErrorKind, Read};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mio::event::Event;
+use serde::{Deserialize, Serialize};
 
+use self::by_name::ByName;
 use super::attempt::ConnectAttempt;
 use super::relay::{Outcome, Relay};
 use crate::balance::pools::Demand;
@@ -26,12 +31,14 @@ use crate::socket::connect::{Connected, StartError};
 use crate::socket::side::Side;
 use crate::socket::token::EventSource;
 use crate::socket::{connect, side};
-use chinthe_core::{PoolTarget, Time};
+use chinthe_core::{BackendId, PoolTarget, Time};
 use chinthe_wire::proxy_header::{self, Header};
 
 /// A client's connection and, once there is one, the connection to its backend.
 ///
 /// ```text
+///   ByName (only if services share the listener: until the client has a place at one of them)
+///     ▼
 ///   Accepted (until the PROXY header has arrived, if the client must send one)
 ///     │
 ///     │ ┌──┐ failed or overdue: next backend
@@ -54,14 +61,24 @@ pub(crate) struct Connection {
     /// Whether the connection is in the worker's queue of connections that can continue
     /// immediately.
     pub(crate) is_runnable: bool,
-    /// Whether TCP keepalive is switched on for both sides.
-    has_keepalive: bool,
+    keepalive: Keepalive,
     exchange: Exchange,
     reply: Reply,
 }
 
+/// The state of TCP keepalive on both sides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Keepalive {
+    Off,
+    /// With the times of the service.
+    On,
+    /// Once per second, until [`WorkerContext::probes_end_at`].
+    Probing,
+}
+
 #[derive(Debug)]
 enum Stage {
+    ByName(Box<ByName>),
     Accepted,
     /// Boxed to keep long-lived connections small.
     Connecting(Box<Connecting>),
@@ -72,7 +89,7 @@ enum Stage {
     /// port waits here, too.
     AwaitingVerdict {
         retry_at: Time,
-        queued_for: Duration,
+        delays: Delays,
     },
     Relaying(Relay),
 }
@@ -87,6 +104,16 @@ struct Queued {
     demand: Demand,
 }
 
+/// What has delayed a client so far. Both facts extend the time for its attempts.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Delays {
+    /// The time that the client has spent in the queue.
+    queued_for: Duration,
+    /// A backend has left an attempt without an answer.
+    has_met_silence: bool,
+}
+
 /// The time until backends that have all failed get the next attempts of the same client.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
@@ -94,9 +121,11 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// SYN after 1 s (RFC 6298, section 2.1), so a shorter connect timeout says nothing about the backend.
 const LOST_SYN_TIME: Duration = Duration::from_millis(1500);
 
-/// A client that has ended its stream waits this many connect timeouts for a verdict at most. `HAProxy`
-/// makes as many attempts with its default `retries`.
-const ATTEMPTS_AFTER_END_OF_STREAM: u32 = 4;
+/// `HAProxy`'s default number of attempts after the first one.
+const RETRIES: u32 = 3;
+
+/// `HAProxy`'s pause after a refused attempt, unless the connect timeout is shorter.
+const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 
 /// A client waits this long for a source port. Reused ports return after a second. A longer wait
 /// would serve no more clients, and they would fill the node's limit of connections.
@@ -109,8 +138,7 @@ struct Connecting {
     attempt: Option<ConnectAttempt>,
     /// The version of the pools at the first attempt.
     pools_version: u64,
-    /// The time that the client has spent in the queue. It doesn't shorten the wait for a verdict.
-    queued_for: Duration,
+    delays: Delays,
     /// The next attempt repeats one that has failed from a reused source port.
     prefers_fresh_port: bool,
 }
@@ -183,6 +211,26 @@ impl Connection {
                 }
             }
         }
+        let Some(mut connection) = Self::register(client, service, slot, context) else {
+            context.remove_connection(service);
+            return None;
+        };
+        context.counters(service).active.add(1);
+        connection.origin = origin;
+        if !needs_header && let Outcome::Close(end) = connection.admit(slot, context) {
+            connection.close(end, context);
+            return None;
+        }
+        Some(connection)
+    }
+
+    #[inline]
+    fn register(
+        client: TcpStream,
+        service: ServiceIndex,
+        slot: usize,
+        context: &mut WorkerContext,
+    ) -> Option<Self> {
         let tag = context.next_tag();
         let token = EventSource::Connection { slot, tag }.token();
         let Ok(client) = Side::connected(client, &context.registry, token, tag) else {
@@ -191,70 +239,64 @@ impl Connection {
             context
                 .counters(service)
                 .count_rejection(Rejection::Resources);
-            context.remove_connection(service);
             return None;
         };
-        context.counters(service).active.add(1);
-        let stage = Stage::Accepted;
-        let accepted_at = context.now;
-        let mut connection = Self {
+        Some(Self {
             service,
             client,
-            stage,
-            accepted_at,
-            origin,
+            stage: Stage::Accepted,
+            accepted_at: context.now,
+            origin: None,
             record: None,
             is_runnable: false,
-            has_keepalive: false,
+            keepalive: Keepalive::Off,
             exchange: Exchange::Silent,
             reply: Reply::NotAsked,
-        };
-        if !needs_header && let Outcome::Close(end) = connection.admit(slot, context) {
-            connection.close(end, context);
-            return None;
-        }
-        Some(connection)
+        })
     }
 
     fn admit(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
-        self.begin_selection(Duration::ZERO, context);
+        self.begin_selection(Delays::default(), context);
         self.record = context.begin_record(self.service, || self.client_address());
         self.connect(None, slot, context)
     }
 
-    /// The header stays in the socket until it is complete, so a slow sender needs no buffer.
     #[inline(never)]
-    fn read_header(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
-        let mut bytes = [0; proxy_header::LONGEST];
-        let count = match self.client.socket().peek(&mut bytes) {
-            Err(error) if error.kind() == ErrorKind::WouldBlock => return Outcome::Wait,
-            Ok(0) | Err(_) => return CLIENT_GONE,
-            Ok(count) => count,
-        };
-        let (length, announced) = match proxy_header::read(&bytes[..count]) {
-            Header::Complete { length, addresses } => (length, addresses),
-            Header::Incomplete if !self.client.has_ended() => return Outcome::Wait,
-            Header::Incomplete | Header::Malformed => return NO_HEADER,
-        };
-        if self
-            .client
-            .socket()
-            .read_exact(&mut bytes[..length])
-            .is_err()
-        {
-            return CLIENT_GONE;
-        }
-        self.origin.get_or_insert_default().announced = announced;
-        let Some(client) = self.client_address() else {
-            return CLIENT_GONE;
-        };
-        match context.take_permit(self.service, client.ip()) {
-            Ok(permit) => self.origin.get_or_insert_default().permit = permit,
-            Err(rejection) => return Outcome::Close(CloseReason::Rejected(rejection)),
+    fn admit_after_header(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        if let Err(outcome) = self.read_header().and_then(|()| self.apply_rules(context)) {
+            return outcome;
         }
         // The wait for the header does not count towards the timeouts for a backend.
         self.accepted_at = context.now;
         self.admit(slot, context)
+    }
+
+    /// The header stays in the socket until it is complete, so a slow sender needs no buffer.
+    fn read_header(&mut self) -> Result<(), Outcome> {
+        let mut bytes = [0; proxy_header::LONGEST];
+        let count = match self.client.socket().peek(&mut bytes) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(Outcome::Wait),
+            Ok(0) | Err(_) => return Err(CLIENT_GONE),
+            Ok(count) => count,
+        };
+        let (length, announced) = match proxy_header::read(&bytes[..count]) {
+            Header::Complete { length, addresses } => (length, addresses),
+            Header::Incomplete if !self.client.has_ended() => return Err(Outcome::Wait),
+            Header::Incomplete | Header::Malformed => return Err(NO_HEADER),
+        };
+        let read = self.client.socket().read_exact(&mut bytes[..length]);
+        read.map_err(|_| CLIENT_GONE)?;
+        self.origin.get_or_insert_default().announced = announced;
+        Ok(())
+    }
+
+    /// Applies the service's rules and limits for the client's address.
+    fn apply_rules(&mut self, context: &mut WorkerContext) -> Result<(), Outcome> {
+        let client = self.client_address().ok_or(CLIENT_GONE)?;
+        let permit = context.take_permit(self.service, client.ip());
+        self.origin.get_or_insert_default().permit =
+            permit.map_err(|rejection| Outcome::Close(CloseReason::Rejected(rejection)))?;
+        Ok(())
     }
 
     fn header_deadline(&self, context: &WorkerContext) -> Time {
@@ -302,6 +344,7 @@ impl Connection {
             .is_some_and(|origin| origin.permit.is_some());
         if !has_permit
             && !matches!(self.stage, Stage::Accepted)
+            && !self.is_undecided()
             && context.limits_sources(self.service)
         {
             let permit = self
@@ -318,7 +361,10 @@ impl Connection {
             Stage::Connecting(connecting) => {
                 connecting.attempt.as_mut().map(|attempt| &mut attempt.side)
             }
-            Stage::Accepted | Stage::Queued(_) | Stage::AwaitingVerdict { .. } => None,
+            Stage::ByName(_)
+            | Stage::Accepted
+            | Stage::Queued(_)
+            | Stage::AwaitingVerdict { .. } => None,
             Stage::Relaying(relay) => Some(&mut relay.backend),
         };
         let side = if self.client.tag == tag {
@@ -338,7 +384,8 @@ impl Connection {
     /// Does everything that the readiness of the sockets allows.
     pub(crate) fn advance(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         match &mut self.stage {
-            Stage::Accepted => self.read_header(slot, context),
+            Stage::ByName(_) => self.advance_by_name(slot, context),
+            Stage::Accepted => self.admit_after_header(slot, context),
             Stage::Connecting(_) if self.client.has_error => CLIENT_GONE,
             Stage::Connecting(connecting) => match &mut connecting.attempt {
                 Some(attempt) if attempt.side.writable => {
@@ -372,6 +419,9 @@ impl Connection {
     /// Applies the timeouts that have expired, if any.
     pub(crate) fn check_timeouts(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         let now = context.now;
+        if now >= context.probes_end_at {
+            self.end_probes(context);
+        }
         match &mut self.stage {
             Stage::Connecting(connecting) => match &mut connecting.attempt {
                 Some(attempt) if now >= attempt.times_out_at => {
@@ -383,18 +433,20 @@ impl Connection {
                 }
                 Some(_) | None => Outcome::Wait,
             },
+            Stage::ByName(_) => self.advance_by_name(slot, context),
             Stage::Accepted => self.check_header_timeout(context),
             Stage::Queued(_) | Stage::AwaitingVerdict { .. } => self.check_wait(slot, context),
             Stage::Relaying(relay) => {
                 if let Some(time) = context.keepalive(self.service)
                     && now >= self.accepted_at + KEEPALIVE_AGE
-                    && !std::mem::replace(&mut self.has_keepalive, true)
+                    && self.keepalive == Keepalive::Off
                 {
+                    self.keepalive = Keepalive::On;
                     self.client.send_keepalives(time);
                     relay.backend.send_keepalives(time);
                 }
-                let outcome =
-                    relay.check_timeouts(&self.client, context.timeouts(self.service), now);
+                let timeouts = context.timeouts(self.service);
+                let outcome = relay.check_timeouts(&self.client, &mut self.reply, timeouts, now);
                 if outcome == Outcome::Continue {
                     self.exchange = Exchange::Ends(
                         self.exchange
@@ -420,19 +472,51 @@ impl Connection {
                         .map_or(attempt.times_out_at, |at| at.min(attempt.times_out_at)),
                 )
             }
+            Stage::ByName(stage) => stage.deadline(),
             Stage::Accepted => Some(self.header_deadline(context)),
             Stage::Queued(queued) => Some(self.queue_deadline(queued, context)),
             Stage::AwaitingVerdict { retry_at, .. } => Some(*retry_at),
             Stage::Relaying(relay) => {
-                let timeout = relay.deadline(context.timeouts(self.service), context.now);
-                let needs_keepalive =
-                    !self.has_keepalive && context.keepalive(self.service).is_some();
-                Some(if needs_keepalive {
-                    timeout.min(self.accepted_at + KEEPALIVE_AGE)
-                } else {
-                    timeout
+                let timeout =
+                    relay.deadline(self.reply, context.timeouts(self.service), context.now);
+                Some(match self.keepalive {
+                    Keepalive::Off if context.keepalive(self.service).is_some() => {
+                        timeout.min(self.accepted_at + KEEPALIVE_AGE)
+                    }
+                    Keepalive::Off | Keepalive::On => timeout,
+                    Keepalive::Probing => timeout.min(context.probes_end_at),
                 })
             }
+        }
+    }
+
+    /// See [`Proxy::probe_connections`](crate::Proxy::probe_connections).
+    pub(crate) fn begin_probes(
+        &mut self,
+        backend: Option<BackendId>,
+        except: &[IpAddr],
+        context: &WorkerContext,
+    ) {
+        if let Stage::Relaying(relay) = &self.stage
+            && self.keepalive != Keepalive::Probing
+            && backend
+                .is_none_or(|id| id == context.pools.backend_of(self.service, relay.endpoint()))
+            && (except.is_empty() || !self.is_to(except))
+        {
+            self.client.begin_probes();
+            relay.backend.begin_probes();
+            self.keepalive = Keepalive::Probing;
+        }
+    }
+
+    fn end_probes(&mut self, context: &WorkerContext) {
+        if self.keepalive == Keepalive::Probing
+            && let Stage::Relaying(relay) = &self.stage
+        {
+            let time = context.keepalive(self.service);
+            self.client.end_probes(time);
+            relay.backend.end_probes(time);
+            self.keepalive = time.map_or(Keepalive::Off, |_| Keepalive::On);
         }
     }
 
@@ -468,7 +552,7 @@ impl Connection {
                 self.renew_demand(context);
                 Outcome::Wait
             }
-            Stage::Accepted | Stage::AwaitingVerdict { .. } => Outcome::Wait,
+            Stage::ByName(_) | Stage::Accepted | Stage::AwaitingVerdict { .. } => Outcome::Wait,
         }
     }
 
@@ -481,15 +565,21 @@ impl Connection {
         if let CloseReason::Rejected(reason) = end {
             counters.count_rejection(reason);
         }
+        if matches!(self.stage, Stage::ByName(_)) {
+            return self.close_by_name(context);
+        }
         counters.active.subtract_one();
         context.remove_connection(self.service);
-        let close_unserved = if end == CloseReason::Cut {
-            Side::reset
-        } else {
-            Side::close_gracefully
+        let close_unserved = |client: Side| {
+            // A client that has sent something would take an end of stream for an empty reply.
+            if end == CloseReason::Cut || client.has_unread_input() {
+                client.reset();
+            } else {
+                client.close_gracefully();
+            }
         };
         match self.stage {
-            Stage::Accepted => self.client.reset(),
+            Stage::ByName(_) | Stage::Accepted => self.client.reset(),
             Stage::Connecting(connecting) => {
                 if let Some(attempt) = connecting.attempt {
                     attempt.abandon();
@@ -500,6 +590,8 @@ impl Connection {
                 context
                     .backend_queue(self.service)
                     .leave(queued.ticket, &queued.demand);
+                context.record_unplaced(self.service, self.accepted_at);
+                counters.count_queued(context.now.since(queued.since));
                 counters.waiting.subtract_one();
                 close_unserved(self.client);
             }
@@ -535,7 +627,8 @@ impl Connection {
     fn log(&self, mut record: Box<ConnectionRecord>, end: CloseReason, context: &WorkerContext) {
         let (end, backend_connections) = match &self.stage {
             Stage::Relaying(relay) => (relay.end(&self.client, end), relay.backend_connections()),
-            Stage::Accepted
+            Stage::ByName(_)
+            | Stage::Accepted
             | Stage::Connecting(_)
             | Stage::Queued(_)
             | Stage::AwaitingVerdict { .. } => (end, 0),
@@ -550,13 +643,19 @@ impl Connection {
         (context.config.log)(record);
     }
 
-    /// The entry in the list of open connections. `None` if the client has reset the connection.
+    /// The entry in the list of open connections. `None` if the client has reset the connection, or
+    /// has no service yet.
     pub(crate) fn describe(&self, context: &WorkerContext) -> Option<OpenConnection> {
+        if self.is_undecided() {
+            return None;
+        }
         let backend = match &self.stage {
-            Stage::Relaying(relay) => relay
-                .backend_address()
-                .map(|address| (relay.endpoint().backend, address)),
-            Stage::Accepted
+            Stage::Relaying(relay) => {
+                let backend = context.pools.backend_of(self.service, relay.endpoint());
+                relay.backend_address().map(|address| (backend, address))
+            }
+            Stage::ByName(_)
+            | Stage::Accepted
             | Stage::Connecting(_)
             | Stage::Queued(_)
             | Stage::AwaitingVerdict { .. } => None,
@@ -574,9 +673,13 @@ impl Connection {
         matches!(self.stage, Stage::AwaitingVerdict { .. })
     }
 
-    /// Whether the client waits in the backend queue with this ticket.
+    /// Whether the client waits in a queue with this ticket.
     pub(crate) fn has_ticket(&self, ticket: Ticket) -> bool {
-        matches!(&self.stage, Stage::Queued(queued) if queued.ticket == ticket)
+        match &self.stage {
+            Stage::Queued(queued) => queued.ticket == ticket,
+            Stage::ByName(stage) => stage.ticket == ticket,
+            _ => false,
+        }
     }
 
     pub(crate) fn accepted_at(&self) -> Time {
@@ -585,16 +688,16 @@ impl Connection {
 
     /// Lets a client that waits for a verdict try all backends again.
     pub(crate) fn connect_again(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
-        let Stage::AwaitingVerdict { queued_for, .. } = self.stage else {
+        let Stage::AwaitingVerdict { delays, .. } = self.stage else {
             return Outcome::Wait;
         };
         context.counters(self.service).waiting.subtract_one();
         context.count_retry(self.service, self.record.as_deref_mut());
-        self.begin_selection(queued_for, context);
+        self.begin_selection(delays, context);
         self.connect(None, slot, context)
     }
 
-    fn begin_selection(&mut self, queued_for: Duration, context: &WorkerContext) {
+    fn begin_selection(&mut self, delays: Delays, context: &WorkerContext) {
         let selection =
             context.select_backend(self.service, self.accepted_at, || self.client_address());
         let pools_version = context.pools.version;
@@ -602,7 +705,7 @@ impl Connection {
             selection,
             attempt: None,
             pools_version,
-            queued_for,
+            delays,
             prefers_fresh_port: false,
         }));
     }
@@ -613,20 +716,17 @@ impl Connection {
         let Stage::Connecting(connecting) = &self.stage else {
             return Outcome::Wait;
         };
-        let queued_for = connecting.queued_for;
-        let deadline = self.verdict_deadline(queued_for, context);
+        let delays = connecting.delays;
+        let deadline = self.verdict_deadline(delays, context);
         if context.now >= deadline {
-            return self.reject_without_backend(context);
+            return self.reject(Rejection::NoBackend, context);
         }
         if self.client.has_left() {
             return CLIENT_GONE;
         }
         let has_new_pools = connecting.pools_version != context.pools.version;
         let retry_at = deadline.min(context.now + RETRY_PAUSE);
-        self.stage = Stage::AwaitingVerdict {
-            retry_at,
-            queued_for,
-        };
+        self.stage = Stage::AwaitingVerdict { retry_at, delays };
         context.counters(self.service).waiting.add(1);
         context.has_retrying_clients = true;
         // A backend that has failed for this client may have returned since.
@@ -644,27 +744,35 @@ impl Connection {
         let Stage::Connecting(connecting) = &self.stage else {
             return Outcome::Wait;
         };
-        let queued_for = connecting.queued_for;
+        let delays = connecting.delays;
         let retry_at = context.now + RETRY_PAUSE;
-        if retry_at >= self.accepted_at + queued_for + self.retry_time(context).min(PORT_WAIT) {
+        if retry_at
+            >= self.accepted_at + delays.queued_for + self.retry_time(context).min(PORT_WAIT)
+        {
             return Outcome::Close(CloseReason::Rejected(Rejection::Resources));
         }
         if self.client.has_left() {
             return CLIENT_GONE;
         }
-        self.stage = Stage::AwaitingVerdict {
-            retry_at,
-            queued_for,
-        };
+        self.stage = Stage::AwaitingVerdict { retry_at, delays };
         context.counters(self.service).waiting.add(1);
         Outcome::Wait
     }
 
-    fn verdict_deadline(&self, queued_for: Duration, context: &WorkerContext) -> Time {
-        self.accepted_at + queued_for + self.retry_time(context)
+    /// Until when this client begins new attempts. That is at least as long as with `HAProxy`'s
+    /// default `retries`.
+    fn verdict_deadline(&self, delays: Delays, context: &WorkerContext) -> Time {
+        let connect = context.timeouts(self.service).connect;
+        // Each margin lets the last attempt begin although the timers before it were late.
+        let for_retries = if delays.has_met_silence {
+            (connect * RETRIES + connect / 2).max(LOST_SYN_TIME)
+        } else {
+            connect.min(PAUSE_AFTER_REFUSAL) * RETRIES + RETRY_PAUSE
+        };
+        self.accepted_at + delays.queued_for + self.retry_time(context).max(for_retries)
     }
 
-    /// For how long this client begins new attempts.
+    /// For how long this client waits for the verdict of the health checks.
     ///
     /// A client that has sent its request and its end of stream may wait for the reply, or may have
     /// given up. TCP doesn't tell these apart. A verdict can take minutes, and a backup must not get
@@ -676,14 +784,14 @@ impl Connection {
             return time;
         }
         let connect = context.timeouts(self.service).connect;
-        time.min(connect.saturating_mul(ATTEMPTS_AFTER_END_OF_STREAM))
+        time.min(connect * (RETRIES + 1))
     }
 
     /// Waits for a place at a backend. A new client of a service that is down doesn't wait.
     #[cold]
     fn join_queue(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         if self.accepted_at == context.now && context.pools.is_down(self.service) {
-            return self.reject_without_backend(context);
+            return self.reject(Rejection::NoBackend, context);
         }
         if self.client.has_left() {
             return CLIENT_GONE;
@@ -738,7 +846,7 @@ impl Connection {
     fn queue_deadline(&self, queued: &Queued, context: &WorkerContext) -> Time {
         let since = match context.pools.unserved_since(self.service) {
             Some(unserved_since) => unserved_since.min(self.accepted_at),
-            None => queued.since - queued.connecting.queued_for,
+            None => queued.since - queued.connecting.delays.queued_for,
         };
         since + context.timeouts(self.service).queue
     }
@@ -777,7 +885,9 @@ impl Connection {
             .backend_queue(self.service)
             .leave(queued.ticket, &queued.demand);
         context.counters(self.service).waiting.subtract_one();
-        queued.connecting.queued_for += context.now.since(queued.since);
+        let waited = context.now.since(queued.since);
+        context.counters(self.service).count_queued(waited);
+        queued.connecting.delays.queued_for += waited;
         self.stage = Stage::Connecting(queued.connecting);
         self.connect(Some(chosen), slot, context)
     }
@@ -792,10 +902,9 @@ impl Connection {
             return Outcome::Wait;
         }
         match self.stage {
-            Stage::AwaitingVerdict {
-                retry_at,
-                queued_for,
-            } if retry_at < self.verdict_deadline(queued_for, context) => {
+            Stage::AwaitingVerdict { retry_at, delays }
+                if retry_at < self.verdict_deadline(delays, context) =>
+            {
                 self.connect_again(slot, context)
             }
             Stage::Queued(ref mut queued) => {
@@ -803,18 +912,21 @@ impl Connection {
                 queued.connecting.selection.skip_unchecked();
                 match queued.connecting.selection.next(&context.pools) {
                     Some(chosen) => self.connect_from_queue(chosen, slot, context),
-                    None => self.reject_without_backend(context),
+                    None => {
+                        let rejection = queued.connecting.selection.rejection(&context.pools);
+                        self.reject(rejection, context)
+                    }
                 }
             }
-            _ => self.reject_without_backend(context),
+            _ => self.reject(Rejection::NoBackend, context),
         }
     }
 
-    fn reject_without_backend(&self, context: &WorkerContext) -> Outcome {
-        context.report(ProxyReport::NoBackend {
-            service: context.service_id(self.service),
-        });
-        Outcome::Close(CloseReason::Rejected(Rejection::NoBackend))
+    fn reject(&self, rejection: Rejection, context: &WorkerContext) -> Outcome {
+        if let Some(report) = rejection.to_report(context.service_id(self.service)) {
+            context.report(report);
+        }
+        Outcome::Close(CloseReason::Rejected(rejection))
     }
 
     /// Gives up the running attempt, and passes its place on.
@@ -872,6 +984,7 @@ impl Connection {
             });
             match side {
                 Ok((side, source_port)) => {
+                    context.record_placed(service, &target);
                     if selection.is_retry() || request.prefers_fresh {
                         context.count_retry(service, self.record.as_deref_mut());
                     }
@@ -945,14 +1058,15 @@ impl Connection {
             });
         }
         context.connect_time(target.backend).record(duration);
-        if context.pools.is_avoided(self.service, &target) {
+        if context.pools.is_avoided(self.service, target.endpoint()) {
             let (backend, address) = (target.backend, target.address);
             context.report(ProxyReport::ConnectSucceeded { backend, address });
         }
         let counters = context.counters(self.service);
         counters.count_connect(duration);
         context.retry_waiting |= context.has_retrying_clients && counters.waiting.get() > 0;
-        let counters = context.count_connection(&target, permit);
+        let counters = context.count_open_connection(target.endpoint(), permit);
+        counters.backend.connections.add(1);
         self.stage = Stage::Relaying(Relay::new(side, counters, context.now));
     }
 
@@ -970,10 +1084,20 @@ impl Connection {
         if !source_port.record_failure(context.now) {
             return None;
         }
-        let attempt = connecting.attempt.take()?;
-        attempt.side.reset();
         connecting.prefers_fresh_port = true;
-        Some(self.connect(Some((attempt.target, attempt.permit)), slot, context))
+        Some(self.repeat_attempt(slot, context))
+    }
+
+    /// Replaces the running attempt by a new one, which keeps its place at the same backend.
+    fn repeat_attempt(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        let Stage::Connecting(connecting) = &mut self.stage else {
+            return Outcome::Wait;
+        };
+        let chosen = connecting.attempt.take().map(|attempt| {
+            attempt.side.reset();
+            (attempt.target, attempt.permit)
+        });
+        self.connect(chosen, slot, context)
     }
 
     fn retry_after_failure(
@@ -985,29 +1109,35 @@ impl Connection {
         if let Some(outcome) = self.retry_from_fresh_port(slot, context) {
             return outcome;
         }
-        let retry_time = self.retry_time(context).max(LOST_SYN_TIME);
         let Stage::Connecting(connecting) = &mut self.stage else {
             return Outcome::Wait;
         };
         let Some(attempt) = &connecting.attempt else {
             return Outcome::Wait;
         };
+        let target = attempt.target;
         // An error after a long silence, such as that of ARP, is no answer of the backend.
         let was_silent = reason == ConnectFailure::Timeout
-            || attempt.is_overdue() && reason != ConnectFailure::Refused;
-        let target = attempt.target;
-        let tried_for = context.now.since(self.accepted_at + connecting.queued_for);
-        let may_answer = was_silent && tried_for < retry_time;
-        if may_answer
-            && connecting
-                .selection
-                .stays_after_silence(target, &context.pools)
-        {
-            context.count_retry(self.service, self.record.as_deref_mut());
-        } else {
-            connecting.selection.exclude(target);
-        }
+            || reason != ConnectFailure::Refused
+                && context.now.since(attempt.started) >= RETRY_PAUSE;
+        connecting.delays.has_met_silence |= was_silent;
+        let delays = connecting.delays;
         context.report_connect_failure(self.service, target, reason);
+        let may_answer = was_silent && context.now < self.verdict_deadline(delays, context);
+        if may_answer && context.pools.is_last_resort(self.service, &target) {
+            context.count_retry(self.service, self.record.as_deref_mut());
+            return self.repeat_attempt(slot, context);
+        }
+        let tried_for = context.now.since(self.accepted_at + delays.queued_for);
+        let may_stick = tried_for < self.retry_time(context).max(LOST_SYN_TIME);
+        if let Stage::Connecting(connecting) = &mut self.stage {
+            let selection = &mut connecting.selection;
+            if may_answer && selection.stays_after_silence(target, may_stick, &context.pools) {
+                context.count_retry(self.service, self.record.as_deref_mut());
+            } else {
+                selection.exclude(target);
+            }
+        }
         self.abandon_attempt(context);
         self.connect(None, slot, context)
     }
@@ -1072,9 +1202,7 @@ impl Connection {
                 self.exchange = Exchange::Requested;
             }
         }
-        if self.reply != Reply::Received {
-            self.reply = relay.count_reply(self.reply, bytes);
-        }
+        self.reply = relay.count_reply(self.reply, bytes);
         counters.received.add(bytes.received);
         counters.sent.add(bytes.sent);
         if let Some(record) = &mut self.record {

@@ -4,24 +4,45 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mio::Registry;
+use serde::{Deserialize, Serialize};
+
 use crate::context::WorkerContext;
 use crate::counters::worker::TargetCounters;
-use crate::model::ending::{Ending, Reply};
+use crate::limits::load::BackendPermit;
+use crate::model::ending::{Ending, LONGEST_REPLY_TIME, Reply};
 use crate::model::record::{Bytes, CloseReason};
 use crate::ports::PortState;
-use crate::socket::flow::{Flow, Progress};
-use crate::socket::side::Side;
+use crate::socket::attachments::{Incoming, Outgoing};
+use crate::socket::flow::{Flow, MovedFlow, Progress};
+use crate::socket::side::{MovedSide, Side};
 use chinthe_config::Timeouts;
 use chinthe_core::{EndpointId, Time};
 
 /// The shortest time between two checks whether a client has acknowledged its last bytes. epoll has
 /// no event for that.
 const DELIVERY_POLL: Duration = Duration::from_millis(5);
-/// The time between two checks whether the backend of a half-closed connection still acknowledges.
-const HALF_CLOSED_POLL: Duration = Duration::from_secs(5);
-/// After this many retransmissions in a row, a half-closed connection ends. They take 6 s at least,
-/// because the kernel waits 200 ms for the first one, and then doubles that time (RFC 6298, 5.5).
-const MOST_RETRANSMISSIONS: u8 = 5;
+
+/// The values of `timeout.client` and `timeout.server` that apply to a connection at present.
+#[derive(Clone, Copy)]
+struct IdleTimeouts {
+    client: Duration,
+    server: Duration,
+}
+
+impl IdleTimeouts {
+    #[inline]
+    fn new(timeouts: &Timeouts, reply: Reply) -> Self {
+        let Timeouts { client, server, .. } = *timeouts;
+        if reply != Reply::NotAsked {
+            return Self { client, server };
+        }
+        Self {
+            client: timeouts.client_before_data.unwrap_or(client),
+            server: timeouts.server_before_data.unwrap_or(server),
+        }
+    }
+}
 
 /// The backend's side of a connection, and the data in both directions.
 #[derive(Debug)]
@@ -36,6 +57,16 @@ pub(crate) struct Relay {
     last_activity: Time,
 }
 
+/// A [`Relay`] on its way to a new daemon.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MovedRelay {
+    pub(super) endpoint: EndpointId,
+    backend: MovedSide,
+    upload: MovedFlow,
+    download: MovedFlow,
+    last_activity: Time,
+}
+
 impl Relay {
     pub(crate) fn new(backend: Side, counters: Arc<TargetCounters>, now: Time) -> Self {
         let (upload, download) = Default::default();
@@ -46,6 +77,41 @@ impl Relay {
             download,
             last_activity: now,
         }
+    }
+
+    pub(crate) fn export(self, out: &mut Outgoing, registry: &Registry) -> MovedRelay {
+        MovedRelay {
+            endpoint: self.endpoint(),
+            backend: self.backend.export(out, registry),
+            upload: self.upload.export(out),
+            download: self.download.export(out),
+            last_activity: self.last_activity,
+        }
+    }
+
+    /// Counts the connection at its backend as the old daemon did. `None` if an attachment is missing.
+    pub(crate) fn import(
+        moved: &MovedRelay,
+        reply: Reply,
+        permit: BackendPermit,
+        attachments: &Incoming,
+        context: &mut WorkerContext,
+    ) -> Option<Self> {
+        let relay = Self {
+            upload: Flow::import(&moved.upload, attachments)?,
+            download: Flow::import(&moved.download, attachments)?,
+            backend: Side::import(&moved.backend, attachments, context.next_tag())?,
+            counters: context.count_open_connection(moved.endpoint, permit),
+            last_activity: moved.last_activity,
+        };
+        if !relay.has_backend() {
+            relay.release_backend();
+        }
+        if reply == Reply::Missed {
+            // A late reply takes this back.
+            relay.counters.backend.unanswered.add(1);
+        }
+        Some(relay)
     }
 
     /// `None` if the backend has reset the connection.
@@ -67,6 +133,7 @@ impl Relay {
     }
 
     /// Returns the state of the reply after these bytes, and counts its change.
+    #[inline]
     pub(crate) fn count_reply(&self, before: Reply, bytes: Bytes) -> Reply {
         let after = before.after(bytes, self.upload.is_ending());
         match (before == Reply::Missed, after == Reply::Missed) {
@@ -174,32 +241,26 @@ impl Relay {
         (client, reads(&self.download) || self.upload.is_blocked())
     }
 
-    /// Whether the client's end of stream has been passed on, and the proxy only waits for the
-    /// backend's data.
-    fn is_half_closed_by_client(&self) -> bool {
-        self.upload.is_done() && self.has_backend() && self.awaits() == (false, true)
-    }
-
     /// Applies the timeouts that have expired, if any.
     pub(crate) fn check_timeouts(
         &mut self,
         client: &Side,
+        reply: &mut Reply,
         timeouts: &Timeouts,
         now: Time,
     ) -> Outcome {
+        let timeouts = IdleTimeouts::new(timeouts, *reply);
         let idle = now.since(self.last_activity);
+        if *reply == Reply::Awaited && idle >= LONGEST_REPLY_TIME {
+            *reply = Reply::Missed;
+            self.counters.count_unanswered();
+        }
         if self.is_done() {
             return if idle < timeouts.client {
                 self.finish(client)
             } else {
                 Outcome::Close(CloseReason::Closed)
             };
-        }
-        if self.is_half_closed_by_client() && self.backend.retransmissions() >= MOST_RETRANSMISSIONS
-        {
-            // The client has probably given up. The connection would keep its place in the backend's
-            // limit for up to two minutes after the network is back, until the next retransmission.
-            return Outcome::Close(CloseReason::ServerTimeout);
         }
         let (awaits_client, awaits_backend) = self.awaits();
         if idle >= timeouts.server && (awaits_backend || !awaits_client) {
@@ -222,21 +283,21 @@ impl Relay {
     }
 
     /// When [`check_timeouts`](Self::check_timeouts) must be called.
-    pub(crate) fn deadline(&self, timeouts: &Timeouts, now: Time) -> Time {
+    pub(crate) fn deadline(&self, reply: Reply, timeouts: &Timeouts, now: Time) -> Time {
         if self.is_done() {
             // The pauses grow, so that a client that doesn't read costs little.
             return now + DELIVERY_POLL.max(now.since(self.last_activity) / 8);
         }
+        let timeouts = IdleTimeouts::new(timeouts, reply);
         let timeout = match self.awaits() {
             (true, true) => timeouts.client.min(timeouts.server),
             (true, false) => timeouts.client,
             (false, true | false) => timeouts.server,
         };
-        let deadline = self.last_activity + timeout;
-        if self.is_half_closed_by_client() {
-            deadline.min(now + HALF_CLOSED_POLL)
+        if reply == Reply::Awaited {
+            self.last_activity + timeout.min(LONGEST_REPLY_TIME)
         } else {
-            deadline
+            self.last_activity + timeout
         }
     }
 
@@ -261,8 +322,17 @@ impl Relay {
     }
 
     fn release_backend(&self) {
-        self.counters.backend.active.subtract_one();
         self.counters.load.connections.remove_one();
+    }
+
+    /// Whether the client waits for data, or a side has not received all that the other one has sent.
+    fn is_in_use(&self, client: &Side, reply: Reply) -> bool {
+        let client_waits = reply.is_outstanding() || client.has_ended();
+        client_waits && !self.download.is_done()
+            || self.upload.is_blocked()
+            || self.download.is_blocked()
+            || client.is_delivering()
+            || self.backend.is_delivering()
     }
 
     /// Closes both sides. A reset is passed on, and a stream that is cut ends with one. Returns the
@@ -292,7 +362,11 @@ impl Relay {
                 PortState::Free
             }
             (false, false) if self.is_done() => {
-                if !client.has_ended() {
+                let has_timed_out = matches!(ending, Ending::IdleTimeout | Ending::ReplyTimeout);
+                if has_timed_out && reply.is_outstanding() {
+                    // The backend has closed because of the proxy's end of stream, without a reply.
+                    client.reset();
+                } else if !client.has_ended() {
                     // After the client's timeout, the proxy has not read what the client sent.
                     client.close_gracefully();
                 }
@@ -308,12 +382,15 @@ impl Relay {
             (false, false) => {
                 let is_timeout =
                     matches!(end, CloseReason::ClientTimeout | CloseReason::ServerTimeout);
-                let is_idle =
-                    is_timeout && !self.upload.is_blocked() && !self.download.is_blocked();
+                let is_idle = is_timeout && !self.is_in_use(&client, reply);
                 let is_half_closed =
                     (is_idle || self.upload.is_done()) && !self.backend.has_ended();
-                for (side, flow) in [(client, self.download), (self.backend, self.upload)] {
-                    if is_idle || flow.is_done() {
+                let has_client_all = self.download.is_done() && !self.upload.is_blocked();
+                for (side, has_all) in [
+                    (client, has_client_all),
+                    (self.backend, self.upload.is_done()),
+                ] {
+                    if is_idle || has_all {
                         side.close_gracefully();
                     } else {
                         side.reset();

@@ -1,12 +1,12 @@
 //! Backends that refuse connections or do not answer.
 
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use super::harness::{
-    Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, SilentBackend, read_to_end, refusing, reset,
-    targets, wait_until,
+    Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, SilentBackend, read_error, read_to_end,
+    refusing, reset, targets, wait_until,
 };
 use crate::{ConnectFailure, Pool, ProxyReport, Rejection};
 use chinthe_config::{Balance, Timeouts};
@@ -161,12 +161,18 @@ fn with_first_a_client_waits_for_an_overdue_backend() {
 }
 
 #[test]
-fn without_a_backend_the_client_receives_an_end_of_stream_even_if_it_has_sent_data() {
-    let service = Service::start(&[]);
+fn without_a_backend_a_client_that_has_sent_data_gets_a_reset() {
+    let (dead, _socket) = refusing();
+    let service = with_connect_timeout(Duration::from_millis(500)).start(&[(dead, 1)]);
     let mut client = service.connect();
-    let _ = client.write_all(b"GET / HTTP/1.0\r\n\r\n");
-    assert_eq!(read_to_end(&mut client), "");
-    assert_eq!(service.report(), NO_BACKEND);
+    client.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+    assert_eq!(read_error(&mut client), Some(ErrorKind::ConnectionReset));
+    assert!(
+        service
+            .reports
+            .try_iter()
+            .any(|report| report == NO_BACKEND)
+    );
     service.wait_until_idle();
     assert_eq!(
         service.service_counters().rejected[Rejection::NoBackend as usize],
@@ -188,7 +194,7 @@ fn when_all_backends_refuse_each_is_tried_once_before_the_pause() {
         .collect();
     tried.sort_unstable();
     assert_eq!(tried, [0, 1, 2]);
-    assert_eq!(service.report(), NO_BACKEND);
+    assert_eq!(service.reports.try_iter().last(), Some(NO_BACKEND));
 }
 
 #[test]
@@ -203,19 +209,58 @@ fn an_overdue_connect_is_given_up_for_the_next_backend_before_the_timeout() {
 }
 
 #[test]
-fn the_last_backend_has_the_whole_connect_timeout() {
+fn a_client_without_another_backend_gets_four_whole_attempts() {
     let silent = SilentBackend::new();
-    let service = with_connect_timeout(Duration::from_secs(2)).start(&[(silent.address, 1)]);
+    let service = with_connect_timeout(Duration::from_secs(1)).start(&[(silent.address, 1)]);
     assert_eq!(service.greeting(), "");
     let timeout = failed(0, silent.address, ConnectFailure::Timeout);
-    // If this machine stalls, the timeout can expire before the worker checks whether the connect
-    // is overdue.
-    let first = service.report();
-    if first != timeout {
-        assert_eq!(first, overdue(0, silent.address));
-        assert_eq!(service.report(), timeout);
+    let mut reports: Vec<_> = service.reports.try_iter().collect();
+    reports.retain(|report| *report != overdue(0, silent.address));
+    assert_eq!(reports.pop(), Some(NO_BACKEND));
+    assert_eq!(reports, vec![timeout; 4]);
+}
+
+#[test]
+fn a_client_whose_backends_are_all_silent_tries_them_for_four_connect_timeouts() {
+    let connect = Duration::from_secs(1);
+    let silent = [SilentBackend::new(), SilentBackend::new()];
+    let service = with_connect_timeout(connect).start(&silent.each_ref().map(|s| (s.address, 1)));
+    let began = std::time::Instant::now();
+    assert_eq!(service.greeting(), "");
+    assert!(began.elapsed() > connect * 3, "{:?}", began.elapsed());
+}
+
+#[test]
+fn a_client_whose_only_backend_refuses_tries_it_for_as_long_as_haproxy() {
+    let connect = Duration::from_millis(600);
+    let (address, _socket) = refusing();
+    let service = with_connect_timeout(connect).start(&[(address, 1)]);
+    let began = std::time::Instant::now();
+    assert_eq!(service.greeting(), "");
+    assert!(began.elapsed() > connect * 2, "{:?}", began.elapsed());
+}
+
+#[test]
+fn a_client_keeps_trying_its_only_backend_after_that_is_marked_down_unless_it_would_be_closed() {
+    for closes_lost in [false, true] {
+        let mut silent = SilentBackend::new();
+        let service = with_connect_timeout(Duration::from_secs(1)).start(&[(silent.address, 1)]);
+        let mut client = service.connect();
+        service.report();
+        service.set_pool(&Pool {
+            is_down: true,
+            closes_lost,
+            ..Pool::default()
+        });
+        if closes_lost {
+            assert_eq!(read_to_end(&mut client), "");
+            assert!(service.service_counters().retries < 3);
+        } else {
+            wait_until(|| service.service_counters().retries > 0);
+            silent.accept().write_all(b"back").unwrap();
+            assert_eq!(read_to_end(&mut client), "back");
+        }
     }
-    assert_eq!(service.report(), NO_BACKEND);
 }
 
 #[test]

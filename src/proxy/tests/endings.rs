@@ -10,8 +10,8 @@ use std::time::Duration;
 use strum::VariantArray;
 
 use super::harness::{
-    Backend, LONG, LONG_TIMEOUTS, Service, Setup, SilentBackend, exchange_byte, read_to_end, reset,
-    targets, wait_until,
+    Backend, LONG, LONG_TIMEOUTS, Service, Setup, SilentBackend, exchange_byte, read_error,
+    read_to_end, reset, targets, wait_until,
 };
 use crate::{Bytes, Ending, Pool, Rejection};
 use chinthe_config::Timeouts;
@@ -121,12 +121,68 @@ fn a_byte_in_one_direction_restarts_both_timeouts() {
     assert_eq!(read_to_end(&mut client), "done");
 }
 
-/// Reads to the end. Returns the error if the connection did not end with an end of stream.
-fn read_error(stream: &mut TcpStream) -> Option<ErrorKind> {
-    stream
-        .read_to_end(&mut Vec::new())
-        .err()
-        .map(|error| error.kind())
+#[test]
+fn a_timeout_resets_a_client_that_has_sent_last_or_has_ended_its_stream() {
+    const RESET: Option<ErrorKind> = Some(ErrorKind::ConnectionReset);
+    let timeout = Duration::from_secs(1);
+    // `?` is a byte of the client, `!` one of the backend, and `.` the client's end of stream.
+    let rows = [
+        ("?", timeout, RESET),
+        ("?!?", timeout, RESET),
+        ("?!.", timeout, RESET),
+        (".", timeout, RESET),
+        ("?!", timeout, None),
+        // The backend closes when it gets the end of stream of the client timeout.
+        ("?", LONG, RESET),
+        ("?!?", LONG, RESET),
+        ("?!", LONG, None),
+    ];
+    let play = |(steps, server_timeout, expected): (&str, Duration, Option<ErrorKind>)| {
+        let (backend, connections) = Backend::manual();
+        let service = with_timeouts(timeout, server_timeout).start(&[(backend.address, 1)]);
+        let mut client = service.connect();
+        let mut server = connections.recv_timeout(LONG).unwrap();
+        for step in steps.chars() {
+            match step {
+                '?' => pass_byte(&mut client, &mut server),
+                '!' => pass_byte(&mut server, &mut client),
+                _ => client.shutdown(std::net::Shutdown::Write).unwrap(),
+            }
+        }
+        if server_timeout == LONG {
+            read_to_end(&mut server);
+            drop(server);
+        }
+        assert_eq!(read_error(&mut client), expected, "{steps}");
+    };
+    std::thread::scope(|scope| {
+        for row in rows {
+            scope.spawn(move || play(row));
+        }
+    });
+}
+
+fn pass_byte(from: &mut TcpStream, to: &mut TcpStream) {
+    from.write_all(b"x").unwrap();
+    to.read_exact(&mut [0]).unwrap();
+}
+
+#[test]
+fn the_short_timeouts_end_only_a_connection_on_which_no_byte_has_passed() {
+    let (backend, connections) = Backend::manual();
+    let mut setup = Setup::default();
+    setup.timeouts.client_before_data = Some(Duration::from_secs(1));
+    setup.timeouts.server_before_data = Some(Duration::from_secs(1));
+    let service = setup.start(&[(backend.address, 1)]);
+    let pair = || (service.connect(), connections.recv_timeout(LONG).unwrap());
+    let (mut asking, mut asked) = pair();
+    pass_byte(&mut asking, &mut asked);
+    let (mut greeted, mut greeting) = pair();
+    pass_byte(&mut greeting, &mut greeted);
+    let (mut unused, _server) = pair();
+    assert_eq!(read_to_end(&mut unused), "");
+    pass_byte(&mut asked, &mut asking);
+    pass_byte(&mut greeted, &mut greeting);
 }
 
 #[test]
@@ -254,6 +310,17 @@ fn a_timeout_that_drops_data_resets_the_reader() {
     // The timeout ends this loop.
     while server.write(&[0; 16 * 1024]).is_ok() {}
     assert_eq!(read_error(&mut client), Some(ErrorKind::ConnectionReset));
+}
+
+#[test]
+fn a_client_that_only_sends_is_reset_after_its_timeout_although_the_backend_is_blocked_too() {
+    let backend = Backend::echo();
+    let service = with_timeouts(Duration::from_secs(1), LONG * 2).start(&[(backend.address, 1)]);
+    let mut client = service.connect();
+    client.set_write_timeout(Some(LONG)).unwrap();
+    let error = std::io::copy(&mut std::io::repeat(0), &mut client).unwrap_err();
+    let is_reset = [ErrorKind::ConnectionReset, ErrorKind::BrokenPipe].contains(&error.kind());
+    assert!(is_reset, "{error}");
 }
 
 #[test]
@@ -478,7 +545,7 @@ fn each_connection_is_counted_by_what_its_client_has_experienced() {
         read_error(&mut second);
     }
     fn await_timeout(mut client: TcpStream, _server: TcpStream) {
-        read_to_end(&mut client);
+        read_error(&mut client);
     }
     type Begin = fn(&mut TcpStream, &mut TcpStream);
     type Finish = fn(TcpStream, TcpStream);

@@ -1,6 +1,6 @@
 //! A proxy with one service, scripted backends and clients.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use rustix::event::{PollFd, PollFlags, poll};
 use socket2::SockRef;
 
 use crate::{
-    BackendCounters, ConnectionRecord, Counters, Plan, Pool, PoolTarget, Pools, Proxy, ProxyReport,
-    ServiceCounters, ServicePlan, SourceLimits, listen, listen_udp,
+    BackendCounters, ConnectionRecord, Counters, LoggedService, Plan, Pool, PoolTarget, Pools,
+    Proxy, ProxyReport, ServiceCounters, ServicePlan, SourceLimits, listen, listen_udp,
 };
 use chinthe_config::{self as config, IpNet, Timeouts};
 use chinthe_core::{BackendId, ServiceId};
@@ -27,6 +27,8 @@ pub(super) const LONG_TIMEOUTS: Timeouts = Timeouts {
     connect: LONG,
     client: LONG,
     server: LONG,
+    client_before_data: None,
+    server_before_data: None,
     queue: Duration::ZERO,
 };
 
@@ -41,17 +43,19 @@ pub(super) struct Service {
     pub(super) log: Receiver<Box<ConnectionRecord>>,
 }
 
+#[derive(Clone)]
 pub(super) struct Setup {
     pub(super) workers: usize,
     pub(super) is_udp: bool,
     pub(super) timeouts: Timeouts,
+    pub(super) keepalive: Option<Duration>,
     pub(super) settings: config::Proxy,
     pub(super) service_max_connections: Option<usize>,
     pub(super) max_connections_per_source: Option<usize>,
     pub(super) allow: Vec<IpNet>,
     pub(super) deny: Vec<IpNet>,
     pub(super) accept_proxy: Vec<IpNet>,
-    pub(super) logged: Option<Arc<config::Service>>,
+    pub(super) logged: Option<Arc<LoggedService>>,
 }
 
 impl Default for Setup {
@@ -60,6 +64,7 @@ impl Default for Setup {
             workers: 1,
             is_udp: false,
             timeouts: LONG_TIMEOUTS,
+            keepalive: None,
             settings: settings(),
             service_max_connections: None,
             max_connections_per_source: None,
@@ -81,10 +86,14 @@ pub(super) fn settings() -> config::Proxy {
 }
 
 /// A service with a log of its connections.
-pub(super) fn logged_service() -> Arc<config::Service> {
+pub(super) fn configured_service() -> config::Service {
     let text = "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\nlog = 'connections'";
     let (config, _) = config::parse(text, "test").expect("it is valid");
-    Arc::new(config.services[0].clone())
+    config.services[0].clone()
+}
+
+pub(super) fn logged_service() -> Arc<LoggedService> {
+    Arc::new((&configured_service()).into())
 }
 
 impl Setup {
@@ -103,6 +112,15 @@ impl Setup {
             listeners.push(vec![(SERVICE, listener)]);
         }
         let targets = targets(backends);
+        let service = self.start_proxy(self.plan(&targets), listeners, address);
+        service.set_pool(&Pool {
+            targets,
+            ..Pool::default()
+        });
+        service
+    }
+
+    pub(super) fn plan(&self, targets: &[PoolTarget]) -> Plan {
         let service = ServicePlan {
             id: SERVICE,
             max_connections: self.service_max_connections,
@@ -110,15 +128,28 @@ impl Setup {
                 open: self.max_connections_per_source,
                 rate: None,
             },
-            allow: self.allow.into(),
-            deny: self.deny.into(),
-            accept_proxy: self.accept_proxy.into(),
+            allow: self.allow.clone().into(),
+            deny: self.deny.clone().into(),
+            accept_proxy: self.accept_proxy.clone().into(),
             keep_port: false,
-            keepalive: None,
-            logged: self.logged,
+            replies: true,
+            keepalive: self.keepalive,
+            logged: self.logged.clone(),
             timeouts: self.timeouts,
             backends: targets.iter().map(|target| target.backend).collect(),
         };
+        Plan {
+            services: vec![service],
+            routes: Vec::new(),
+        }
+    }
+
+    pub(super) fn start_proxy(
+        &self,
+        plan: Plan,
+        listeners: Vec<Vec<(ServiceId, socket2::Socket)>>,
+        address: SocketAddr,
+    ) -> Service {
         let (sender, reports) = mpsc::sync_channel(1000);
         let report = move |report| {
             let _ = sender.try_send(report);
@@ -127,21 +158,13 @@ impl Setup {
         let write = move |record| {
             let _ = sender.send(record);
         };
-        let plan = Plan {
-            services: vec![service],
-        };
-        let proxy = Proxy::start(plan, listeners, 1, self.settings, report, write).unwrap();
-        let service = Service {
-            proxy,
+        let settings = self.settings.clone();
+        Service {
+            proxy: Proxy::start(plan, listeners, 1, settings, report, write).unwrap(),
             address,
             reports,
             log,
-        };
-        service.set_pool(&Pool {
-            targets,
-            ..Pool::default()
-        });
-        service
+        }
     }
 }
 
@@ -238,6 +261,14 @@ pub(super) fn read_to_end(stream: &mut TcpStream) -> String {
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();
     text
+}
+
+/// Reads to the end. Returns the error if the connection did not end with an end of stream.
+pub(super) fn read_error(stream: &mut TcpStream) -> Option<ErrorKind> {
+    stream
+        .read_to_end(&mut Vec::new())
+        .err()
+        .map(|error| error.kind())
 }
 
 /// Sends one byte and waits for the answer of an echoing backend.

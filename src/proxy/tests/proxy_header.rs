@@ -3,10 +3,11 @@
 use std::io::{Read, Write};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use super::harness::{Backend, LONG, Setup, exchange_byte};
+use super::harness::{Backend, LONG, LONG_TIMEOUTS, Setup, exchange_byte, wait_until};
 use crate::Rejection;
-use chinthe_config::{self as config, IpNet};
+use chinthe_config::{self as config, IpNet, Timeouts};
 
 #[test]
 fn the_address_in_a_header_that_arrives_in_pieces_counts_for_the_limit_and_the_log() {
@@ -14,7 +15,7 @@ fn the_address_in_a_header_that_arrives_in_pieces_counts_for_the_limit_and_the_l
     let setup = Setup {
         accept_proxy: vec![IpNet::new_assert(Ipv4Addr::LOCALHOST.into(), 32)],
         max_connections_per_source: Some(1),
-        logged: config.services.pop().map(Arc::new),
+        logged: config.services.pop().map(|one| Arc::new((&one).into())),
         ..Setup::default()
     };
     let echo = Backend::echo();
@@ -43,4 +44,25 @@ fn the_address_in_a_header_that_arrives_in_pieces_counts_for_the_limit_and_the_l
         (record.client, record.bytes.received),
         ("10.0.0.1:3".parse().ok(), 1)
     );
+}
+
+#[test]
+fn a_client_that_sends_no_header_is_closed_after_its_timeout() {
+    let timeout = Duration::from_millis(100);
+    let setup = Setup {
+        accept_proxy: vec![IpNet::new_assert(Ipv4Addr::LOCALHOST.into(), 32)],
+        timeouts: Timeouts {
+            client: timeout,
+            ..LONG_TIMEOUTS
+        },
+        ..Setup::default()
+    };
+    let echo = Backend::echo();
+    let service = setup.start(&[(echo.address, 1)]);
+    let started = Instant::now();
+    let _client = service.connect();
+    wait_until(|| service.service_counters().rejected[Rejection::ProxyHeader as usize] == 1);
+    assert!(started.elapsed() >= timeout / 2);
+    service.wait_until_idle();
+    assert_eq!(service.shares(), [0]);
 }

@@ -2,13 +2,13 @@
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::harness::{
-    Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, connect, exchange_byte, logged_service,
-    read_to_end, refusing, reset, settings, targets, wait_until,
+    Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, configured_service, connect,
+    exchange_byte, logged_service, read_to_end, refusing, reset, settings, targets, wait_until,
 };
-use crate::{ConnectionLimit, Pool, PoolTarget};
+use crate::{ConnectionLimit, Pool, PoolTarget, ProxyReport, Rejection};
 use chinthe_config::{self as config, Timeouts};
 use chinthe_core::{BackendLoad, BackendShare};
 
@@ -59,7 +59,7 @@ fn a_limit_is_reached_before_a_client_waits_at_it() {
     ] {
         let echo = Backend::echo();
         let service = start(limit, 3, &echo);
-        let mut configured = config::Service::clone(&logged_service());
+        let mut configured = configured_service();
         configured.max_connections = (limit == Limit::Service).then_some(3);
         let reached = || service.counters().loads[&SERVICE].reached_limit(&configured);
         let mut clients = Vec::new();
@@ -239,7 +239,9 @@ fn the_counter_of_each_limit_returns_to_zero_however_tcp_clients_end() {
         });
         service.set_pool(&pool);
         let ends: [&dyn Fn(TcpStream); 3] = [&drop, &reset, &|mut client| {
-            service.proxy.cut_connections(SERVICE);
+            service
+                .proxy
+                .abandon_connections(None, &[service.address.ip()]);
             let _ = client.read(&mut [0]);
         }];
         for end in ends {
@@ -295,7 +297,9 @@ fn the_counter_of_each_limit_returns_to_zero_after_udp_sessions_are_evicted_and_
         let _clients = [(); 8].map(|()| query(&service, &backend));
         assert_eq!(service.proxy.count_places(), [3, 3, 3, 0], "{limit:?}");
         assert_eq!(clients(&service).0, 3);
-        service.proxy.cut_connections(SERVICE);
+        service
+            .proxy
+            .abandon_connections(None, &[service.address.ip()]);
         wait_until(|| service.proxy.count_places() == [0; 4] && clients(&service) == (0, 0));
     }
 }
@@ -310,6 +314,10 @@ fn idle_udp_sessions_leave_a_smaller_share_and_a_dropped_client_counts_as_waitin
     }
     idle[0].send_to(b"?", service.address).unwrap();
     wait_until(|| clients(&service) == (0, 1));
+    assert_eq!(
+        service.report(),
+        ProxyReport::BackendsFull { service: SERVICE }
+    );
 }
 
 #[test]
@@ -408,4 +416,109 @@ fn a_wait_at_one_limit_takes_no_place_of_the_other_limits() {
             );
         }
     }
+}
+
+#[test]
+fn a_sticky_client_counts_as_waiting_only_at_its_own_backend() {
+    let backends = [Backend::echo(), Backend::echo()];
+    let service = start(Limit::Backend, 1, &backends[0]);
+    let mut targets = targets(&backends.each_ref().map(|backend| (backend.address, 1)));
+    for target in &mut targets {
+        target.max_connections = Some(1);
+    }
+    let pool = Pool {
+        targets,
+        balance: config::Balance::Source,
+        ..Pool::default()
+    };
+    service.set_pool(&pool);
+    set_places(&service, &pool, 0);
+    let _client = service.connect();
+    wait_until(|| clients(&service) != (0, 0));
+    assert_eq!(clients(&service), (0, 1));
+}
+
+fn longest_wait(service: &Service) -> Duration {
+    let loads = service.proxy.backend_loads().into_values();
+    loads
+        .map(|load| load.longest_wait)
+        .max()
+        .unwrap_or_default()
+}
+
+#[test]
+fn the_wait_of_a_client_that_has_left_counts_until_another_one_gets_a_place() {
+    let echo = Backend::echo();
+    let service = start(Limit::Backend, 3, &echo);
+    let pool = pool(&echo, Some(3));
+    set_places(&service, &pool, 0);
+    let first = service.connect();
+    let waited = Duration::from_millis(100);
+    wait_until(|| longest_wait(&service) >= waited);
+    let others_arrive_at = Instant::now();
+    let _others = [(); 2].map(|()| service.connect());
+    wait_until(|| clients(&service) == (0, 3));
+    reset(first);
+    wait_until(|| clients(&service) == (0, 2));
+    assert!(others_arrive_at.elapsed() + waited <= longest_wait(&service));
+
+    set_places(&service, &pool, 1);
+    wait_until(|| service.backend_counters(0).connections == 1);
+    let of_last = longest_wait(&service);
+    assert!(!of_last.is_zero() && of_last <= others_arrive_at.elapsed());
+}
+
+#[test]
+fn dropped_udp_clients_count_as_waiting_since_the_first_one_until_a_session_begins() {
+    let (service, pool, backend) = start_udp(Limit::Backend);
+    set_places(&service, &pool, 0);
+    let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    for waited in [100, 200].map(Duration::from_millis) {
+        client.send_to(b"?", service.address).unwrap();
+        wait_until(|| longest_wait(&service) >= waited);
+    }
+    set_places(&service, &pool, 1);
+    query(&service, &backend);
+    assert_eq!(longest_wait(&service), Duration::ZERO);
+}
+
+#[test]
+fn a_client_that_waits_in_vain_for_a_place_is_counted_apart_from_one_without_a_backend() {
+    let queue = Duration::from_millis(50);
+    let echo = Backend::echo();
+    let setup = Setup {
+        timeouts: Timeouts {
+            queue,
+            ..LONG_TIMEOUTS
+        },
+        ..Setup::default()
+    };
+    let service = setup.start(&[(echo.address, 1)]);
+    service.set_pool(&pool(&echo, Some(1)));
+    let mut served = service.connect();
+    exchange_byte(&mut served);
+    assert_eq!(service.greeting(), "");
+    assert_eq!(
+        service.report(),
+        ProxyReport::BackendsFull { service: SERVICE }
+    );
+    let waits = service.service_counters().queue_duration;
+    assert!(waits.count() == 1 && waits.sum >= queue, "{waits:?}");
+
+    // The connections of an unreachable backend keep their places, too.
+    let mut unreachable = pool(&echo, Some(1));
+    unreachable
+        .avoided
+        .insert(unreachable.targets[0].endpoint());
+    for pool in [unreachable, Pool::default()] {
+        service.set_pool(&pool);
+        assert_eq!(service.greeting(), "");
+        assert_eq!(
+            service.report(),
+            ProxyReport::NoBackend { service: SERVICE }
+        );
+    }
+    let rejected = service.service_counters().rejected;
+    let reasons = [Rejection::BackendFull, Rejection::NoBackend];
+    assert_eq!(reasons.map(|reason| rejected[reason as usize]), [1, 2]);
 }

@@ -14,7 +14,7 @@ use crate::{
     Forwarded, Listeners, Plan, Pool, PoolTarget, Pools, ServicePlan, SourceLimits, Traffic, listen,
 };
 use chinthe_config::Timeouts;
-use chinthe_core::{BackendId, ServiceId};
+use chinthe_core::{BackendId, EndpointState, ServiceId};
 
 /// A plan with one service, whose backends have these ids and addresses.
 fn plan(
@@ -34,18 +34,22 @@ fn plan(
         deny: [].into(),
         accept_proxy: [].into(),
         keep_port: false,
+        replies: true,
         keepalive: None,
         logged: None,
         timeouts,
         backends,
     };
+    let alive = |target: &PoolTarget| (target.endpoint(), EndpointState::Alive);
     let pool = Pool {
+        endpoints: targets.iter().map(alive).collect(),
         targets,
         ..Pool::default()
     };
     (
         Plan {
             services: vec![service],
+            routes: Vec::new(),
         },
         Pools::from([(id, pool)]),
     )
@@ -278,11 +282,12 @@ fn the_forwarded_connections_of_removed_backends_stay_only_in_the_total_of_their
         ..Traffic::default()
     };
     let owners = [(SERVICE, 1), (SERVICE, 2), (SERVICE, 3), (ServiceId(1), 4)];
-    let mut forwarded = Forwarded(
-        owners
+    let mut forwarded = Forwarded {
+        backends: owners
             .map(|(service, id)| ((service, BackendId(id)), one))
             .into(),
-    );
+        ..Forwarded::default()
+    };
     let (plan, _) = plan(
         SERVICE,
         &[(3, (Ipv4Addr::LOCALHOST, 80).into())],
@@ -290,6 +295,33 @@ fn the_forwarded_connections_of_removed_backends_stay_only_in_the_total_of_their
         None,
     );
     forwarded.forget_removed(&plan);
-    let begun: Vec<u64> = forwarded.0.values().map(|traffic| traffic.begun).collect();
+    let begun: Vec<u64> = forwarded
+        .backends
+        .values()
+        .map(|traffic| traffic.begun)
+        .collect();
     assert_eq!(begun, [2, 1]);
+}
+
+#[test]
+fn a_connection_counts_for_the_backend_at_its_address_after_a_removal_and_a_renaming() {
+    let [echo, other] = [(); 2].map(|()| Backend::echo());
+    let service = Service::start(&[(echo.address, 1)]);
+    let mut open = service.connect();
+    exchange_byte(&mut open);
+    service.replan(&[(1, other.address)], LONG_TIMEOUTS, None);
+    assert_eq!(service.backend_counters(1).active, 0);
+    for id in [0, 2] {
+        service.replan(
+            &[(id, echo.address), (3, echo.address)],
+            LONG_TIMEOUTS,
+            None,
+        );
+        let counts = [id, 3].map(|id| service.backend_counters(id).active);
+        assert_eq!(counts, [1, 0], "backend {id}");
+        let listed = service.proxy.list_connections(None).recv().unwrap();
+        assert_eq!(listed.backend, Some((BackendId(id), echo.address)));
+    }
+    drop(open);
+    service.wait_until_idle();
 }

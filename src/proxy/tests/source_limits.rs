@@ -195,3 +195,18 @@ fn a_backend_learns_the_clients_address_by_a_header() {
         assert_eq!(received, [&expected[..], b"hello"].concat());
     }
 }
+
+#[test]
+fn the_proxy_notes_the_addresses_of_its_clients_while_they_are_watched() {
+    let echo = Backend::echo();
+    let service = Service::start(&[(echo.address, 1)]);
+    exchange_byte(&mut connect(FIRST, &service));
+    assert!(service.proxy.watch_clients(true).is_empty());
+    exchange_byte(&mut connect(SECOND, &service));
+    let noted = service.proxy.watch_clients(false).into_iter();
+    let noted = noted.map(|client| (client.service, client.source, client.frontend));
+    assert_eq!(
+        noted.collect::<Vec<_>>(),
+        [(SERVICE, SECOND.into(), service.address)]
+    );
+}

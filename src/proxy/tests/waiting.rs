@@ -1,12 +1,12 @@
 //! Clients for which no backend is usable at the moment.
 
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::net::{Shutdown, TcpListener};
 use std::time::{Duration, Instant};
 
 use super::harness::{
-    Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, SilentBackend, read_to_end, refusing,
-    reset, targets, wait_until,
+    Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, SilentBackend, read_error, read_to_end,
+    refusing, reset, targets, wait_until,
 };
 use crate::{Pool, PoolTarget, ProxyReport, Rejection};
 use chinthe_config::Timeouts;
@@ -300,7 +300,7 @@ fn only_a_client_that_has_not_ended_its_stream_waits_for_a_late_verdict() {
         let mut gone = service.connect();
         gone.write_all(b"stale").unwrap();
         gone.shutdown(Shutdown::Write).unwrap();
-        assert_eq!(read_to_end(&mut gone), "");
+        assert_eq!(read_error(&mut gone), Some(ErrorKind::ConnectionReset));
         let backup = Backend::greeting("backup");
         service.set_pool(&pool_of(backup.address));
         assert_eq!(read_to_end(&mut patient), "backup");

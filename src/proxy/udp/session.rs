@@ -5,11 +5,13 @@
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mio::Token;
 use rustix::event::epoll::{self, EventData, EventFlags};
+use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
 
 use crate::balance::selection::BackendSelection;
@@ -18,11 +20,13 @@ use crate::counters::worker::WorkerBackendCounters;
 use crate::limits::load::BackendPermit;
 use crate::limits::sources::SourcePermit;
 use crate::model::plan::ServiceIndex;
-use crate::model::record::{Bytes, CloseReason, ConnectionRecord, Served};
+use crate::model::record::{Bytes, CloseReason, ConnectionRecord, MovedRecord, Served};
 use crate::model::report::{ConnectFailure, Rejection};
 use crate::ports::range::PortRange;
+use crate::socket::attachments::{Incoming, Outgoing};
 use crate::socket::connect::{StartError, start_error};
 use crate::socket::datagram;
+use crate::socket::listener::{Listener, ListenerId};
 use chinthe_core::{PoolTarget, Time};
 
 /// Datagrams from one socket before the others get their turn.
@@ -45,6 +49,53 @@ pub(crate) struct Client {
     pub(crate) listener: usize,
 }
 
+impl Client {
+    pub(crate) fn export(self, listener: &Listener) -> MovedClient {
+        MovedClient {
+            address: self.address,
+            frontend: self.frontend,
+            listener: listener.id,
+        }
+    }
+}
+
+/// A [`Client`] on its way to a new daemon.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct MovedClient {
+    address: SocketAddr,
+    frontend: SocketAddr,
+    pub(crate) listener: ListenerId,
+}
+
+impl MovedClient {
+    /// If the service no longer has the client's listener, the result has the number of no listener.
+    pub(crate) fn import(self, service: ServiceIndex, listeners: &[Listener]) -> Client {
+        let mut listeners = listeners.iter();
+        let listener = listeners.find(|one| one.id == self.listener && one.service == service);
+        Client {
+            address: self.address,
+            frontend: self.frontend,
+            listener: listener.map_or(usize::MAX, |listener| listener.number),
+        }
+    }
+}
+
+/// A [`Session`] on its way to a new daemon.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MovedSession {
+    pub(crate) client: MovedClient,
+    pub(crate) target: PoolTarget,
+    /// The session only waits for answers. Its client's datagrams begin another one.
+    pub(crate) is_leaving: bool,
+    /// The positions among the attachments.
+    socket: usize,
+    unanswered: Option<Range<usize>>,
+    missing_answers: u32,
+    begun_at: Time,
+    last_activity: Time,
+    record: Option<MovedRecord>,
+}
+
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) service: ServiceIndex,
@@ -62,7 +113,7 @@ pub(crate) struct Session {
     /// The `last_activity` by which the worker has sorted the session.
     pub(crate) listed_at: Time,
     record: Option<Box<ConnectionRecord>>,
-    _source: Option<SourcePermit>,
+    source: Option<SourcePermit>,
 }
 
 /// The backend's side of a session.
@@ -82,6 +133,32 @@ pub(crate) fn usable_ports(range: &PortRange) -> usize {
 }
 
 impl BackendSide {
+    fn new(
+        target: PoolTarget,
+        socket: UdpSocket,
+        permit: BackendPermit,
+        context: &WorkerContext,
+    ) -> Self {
+        let counters = context.backend_counters(target.backend);
+        Self {
+            target,
+            socket,
+            counters: counters.cloned().unwrap_or_default(),
+            permit,
+        }
+    }
+
+    /// Level-triggered, which mio lacks, so `relay_answers` can leave datagrams in the socket.
+    fn register(&self, token: Token, context: &WorkerContext) -> io::Result<()> {
+        let data = EventData::new_u64(token.0 as u64);
+        Ok(epoll::add(
+            &context.registry,
+            &self.socket,
+            data,
+            EventFlags::IN,
+        )?)
+    }
+
     /// Opens a socket to the next backend of `selection`.
     fn open(
         selection: &mut BackendSelection,
@@ -100,26 +177,14 @@ impl BackendSide {
             io::Result::Ok(UdpSocket::from(socket))
         };
         loop {
-            let (target, permit) = selection.next(&context.pools).ok_or(Rejection::NoBackend)?;
+            let next = selection.next(&context.pools);
+            let (target, permit) = next.ok_or_else(|| selection.rejection(&context.pools))?;
             let address = context.destination(service, &target, || Some(client.frontend));
             match open_socket(address).map_err(|error| start_error(&error)) {
                 Ok(socket) => {
-                    // Level-triggered, which mio lacks, so `relay_answers` can leave datagrams in
-                    // it.
-                    let data = EventData::new_u64(token.0 as u64);
-                    let registered = epoll::add(&context.registry, &socket, data, EventFlags::IN);
-                    registered.map_err(|_| Rejection::Resources)?;
-                    let counters = context
-                        .backend_counters(target.backend)
-                        .cloned()
-                        .unwrap_or_default();
-                    counters.active.add(1);
-                    return Ok(Self {
-                        target,
-                        socket,
-                        counters,
-                        permit,
-                    });
+                    let side = Self::new(target, socket, permit, context);
+                    let registered = side.register(token, context);
+                    return registered.map(|()| side).map_err(|_| Rejection::Resources);
                 }
                 // Unlike with TCP, another backend would get no port either.
                 Err(StartError::Resources | StartError::Failed(ConnectFailure::NoPort)) => {
@@ -131,12 +196,6 @@ impl BackendSide {
                 }
             }
         }
-    }
-}
-
-impl Drop for BackendSide {
-    fn drop(&mut self) {
-        self.counters.active.subtract_one();
     }
 }
 
@@ -164,7 +223,7 @@ impl Session {
             last_activity: context.now,
             listed_at: context.now,
             record: context.begin_record(service, || Some(client.address)),
-            _source: None,
+            source: None,
         })
     }
 
@@ -173,11 +232,79 @@ impl Session {
     pub(crate) fn start(self, source: Option<SourcePermit>, context: &WorkerContext) -> Self {
         context.counters(self.service).connections.add(1);
         context.counters(self.service).active.add(1);
+        context.record_placed(self.service, &self.backend.target);
         self.backend.counters.connections.add(1);
-        Self {
-            _source: source,
-            ..self
+        Self { source, ..self }
+    }
+
+    /// Gives the session up for a new daemon. It keeps its places in the limits of this daemon, which
+    /// still admits clients.
+    pub(crate) fn export(
+        self,
+        listener: &Listener,
+        is_leaving: bool,
+        out: &mut Outgoing,
+        context: &WorkerContext,
+    ) -> MovedSession {
+        let target = self.backend.target;
+        self.backend.permit.keep();
+        if let Some(permit) = self.source {
+            permit.keep();
         }
+        MovedSession {
+            client: self.client.export(listener),
+            target,
+            is_leaving,
+            socket: out.add_socket(self.backend.socket, &context.registry),
+            unanswered: self.unanswered.map(|bytes| out.add_bytes(&bytes)),
+            missing_answers: self.missing_answers,
+            begun_at: self.begun_at,
+            last_activity: self.last_activity,
+            record: self
+                .record
+                .map(|record| record.export(Some(target.backend))),
+        }
+    }
+
+    /// Counts a session of the old daemon. [`register`](Self::register) and [`end`](Self::end) have to
+    /// follow. `None` if its socket is missing.
+    pub(crate) fn import(
+        moved: MovedSession,
+        service: ServiceIndex,
+        client: Client,
+        permit: BackendPermit,
+        token: Token,
+        attachments: &Incoming,
+        context: &WorkerContext,
+    ) -> Option<Self> {
+        let socket = attachments.take_socket(moved.socket)?;
+        let address = client.address.ip();
+        let sticky = context.pools.needs_address(service).then_some(address);
+        let mut selection = BackendSelection::new(service, 0, sticky);
+        selection.skip_full();
+        let unanswered = moved.unanswered.and_then(|at| attachments.bytes.get(at));
+        let source = context
+            .limits_sources(service)
+            .then(|| context.add_permit(service, address.into()));
+        context.add_moved_connection(service);
+        Some(Self {
+            service,
+            client,
+            token,
+            selection,
+            backend: BackendSide::new(moved.target, socket, permit, context),
+            unanswered: unanswered.map(<[u8]>::to_vec),
+            missing_answers: moved.missing_answers,
+            begun_at: moved.begun_at,
+            last_activity: moved.last_activity,
+            listed_at: moved.last_activity,
+            record: moved.record.map(|one| one.import(context.logged(service))),
+            source: source.flatten(),
+        })
+    }
+
+    pub(crate) fn register(&self, context: &WorkerContext) -> io::Result<()> {
+        self.backend.register(self.token, context)
     }
 
     /// Passes a datagram of the client on. Fails if no backend is left.

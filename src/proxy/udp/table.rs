@@ -4,7 +4,9 @@
 //! is reached, a new client therefore replaces the session that has been idle longest. A limit that
 //! all services share costs the service with the most sessions one.
 
-use std::collections::{BTreeSet, HashMap};
+pub(crate) mod moved;
+
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::time::Duration;
 
@@ -26,16 +28,12 @@ const LONGEST: usize = 65_536;
 /// A service counts as full for this time after it has dropped a datagram of a new client.
 const FULL_TIME: Duration = Duration::from_secs(5);
 
-/// How many datagrams may wait for the first check of a backend, and how many bytes they may have
-/// together.
+/// How many datagrams may wait, and how many bytes they may have together.
 const MOST_WAITING: usize = 4096;
 const MOST_WAITING_BYTES: usize = 1 << 20;
 
 /// How long a session that has to leave its backend waits for missing answers.
 const LEAVE_TIME: Duration = Duration::from_secs(1);
-
-/// How often an old daemon looks for sessions that expect no more answers.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(crate) struct Sessions {
@@ -53,15 +51,15 @@ pub(crate) struct Sessions {
     waiting_bytes: usize,
     /// When the waiting datagrams get their next attempt.
     retry_at: Option<Time>,
-    /// Set after a new daemon has got the listeners.
-    sweep_at: Option<Time>,
+    /// The clients whose sessions a new daemon has.
+    moved: HashSet<Client>,
     /// The services that count as full, and until when.
     full: Vec<(ServiceIndex, Time)>,
     reports: ReportLimiter,
     buffer: Vec<u8>,
 }
 
-/// A datagram that waits for the first check of a backend.
+/// A datagram that waits for the first check of a backend, or for a step of an upgrade.
 struct Waiting {
     service: ServiceIndex,
     client: Client,
@@ -146,6 +144,12 @@ impl Sessions {
     ) {
         let known = self.by_client.get(&client).copied();
         let until = since + context.timeouts(service).queue;
+        if known.is_none() && (context.is_paused() || self.moved.contains(&client)) {
+            if !self.queue(service, client, since, bytes) {
+                self.count_rejection(service, Rejection::Resources, context);
+            }
+            return;
+        }
         match known.map_or_else(|| self.begin(service, client, since, context), Ok) {
             Ok(slot) => {
                 if let Some(session) = &mut self.slots[slot]
@@ -154,26 +158,34 @@ impl Sessions {
                     self.end(slot, CloseReason::Rejected(rejection), context);
                 }
             }
-            Err(Rejection::NoBackend)
-                if context.pools.has_unchecked(service)
-                    && context.now < until
-                    && self.waiting.len() < MOST_WAITING
-                    && self.waiting_bytes + bytes.len() <= MOST_WAITING_BYTES =>
-            {
-                self.waiting.push(Waiting {
-                    service,
-                    client,
-                    since,
-                    bytes: bytes.to_vec(),
-                });
-                self.waiting_bytes += bytes.len();
-                self.retry_at = Some(self.retry_at.map_or(until, |at| at.min(until)));
-            }
             Err(rejection) => {
-                context.counters(service).connections.add(1);
-                self.count_rejection(service, rejection, context);
+                let may_wait = matches!(rejection, Rejection::NoBackend | Rejection::BackendFull)
+                    && context.pools.has_unchecked(service)
+                    && context.now < until;
+                if may_wait && self.queue(service, client, since, bytes) {
+                    self.retry_at = Some(self.retry_at.map_or(until, |at| at.min(until)));
+                } else {
+                    context.counters(service).connections.add(1);
+                    self.count_rejection(service, rejection, context);
+                }
             }
         }
+    }
+
+    /// Lets a datagram wait. False if too many wait already.
+    fn queue(&mut self, service: ServiceIndex, client: Client, since: Time, bytes: &[u8]) -> bool {
+        let has_room = self.waiting.len() < MOST_WAITING
+            && self.waiting_bytes + bytes.len() <= MOST_WAITING_BYTES;
+        if has_room {
+            self.waiting_bytes += bytes.len();
+            self.waiting.push(Waiting {
+                service,
+                client,
+                since,
+                bytes: bytes.to_vec(),
+            });
+        }
+        has_room
     }
 
     /// A stale event does no harm: the slot is empty, or its new session has nothing to read.
@@ -202,21 +214,41 @@ impl Sessions {
         context: &mut WorkerContext,
     ) -> Result<usize, Rejection> {
         let source = context.take_permit(service, client.address.ip())?;
-        let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(None);
-            self.slots.len() - 1
-        });
+        let slot = self.reserve_slot();
         let session = self
             .open(service, client, since, slot, context)
             .inspect_err(|_| self.free.push(slot));
-        self.slots[slot] = Some(session?.start(source, context));
+        self.list(slot, session?.start(source, context));
         self.by_client.insert(client, slot);
-        if self.by_activity.len() <= service.position() {
-            self.by_activity
-                .resize_with(service.position() + 1, BTreeSet::new);
-        }
-        self.by_activity[service.position()].insert((context.now, slot));
         Ok(slot)
+    }
+
+    fn reserve_slot(&mut self) -> usize {
+        self.free.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
+        })
+    }
+
+    /// Puts a session into a reserved slot.
+    fn list(&mut self, slot: usize, session: Session) {
+        let position = session.service.position();
+        if self.by_activity.len() <= position {
+            self.by_activity.resize_with(position + 1, BTreeSet::new);
+        }
+        self.by_activity[position].insert((session.listed_at, slot));
+        self.slots[slot] = Some(session);
+    }
+
+    /// Frees the slot from which `session` was taken. Returns whether the session was leaving.
+    fn unlist(&mut self, slot: usize, session: &Session) -> bool {
+        let is_leaving = self.leaving.remove(&slot);
+        if !is_leaving {
+            self.by_client.remove(&session.client);
+        }
+        self.by_activity[session.service.position()].remove(&(session.listed_at, slot));
+        self.free.push(slot);
+        is_leaving
     }
 
     /// Opens a session, and makes room for it within all limits.
@@ -243,7 +275,7 @@ impl Sessions {
             )
         };
         let session = match open() {
-            // Other programs or an old daemon have the remaining ports.
+            // Other programs have the remaining ports.
             Err(Rejection::Resources) if self.evict(self.largest(service), context) => open(),
             session => session,
         };
@@ -327,10 +359,10 @@ impl Sessions {
         context: &WorkerContext,
     ) {
         context.counters(service).count_rejection(rejection);
-        if rejection == Rejection::NoBackend && self.reports.is_due(context.now) {
-            context.report(ProxyReport::NoBackend {
-                service: context.service_id(service),
-            });
+        if let Some(report) = rejection.to_report(context.service_id(service))
+            && self.reports.is_due(context.now)
+        {
+            context.report(report);
         }
     }
 
@@ -338,11 +370,7 @@ impl Sessions {
         let Some(session) = self.slots[slot].take() else {
             return;
         };
-        if !self.leaving.remove(&slot) {
-            self.by_client.remove(&session.client);
-        }
-        self.by_activity[session.service.position()].remove(&(session.listed_at, slot));
-        self.free.push(slot);
+        self.unlist(slot, &session);
         if let CloseReason::Rejected(rejection) = end {
             context
                 .shared
@@ -371,6 +399,7 @@ impl Sessions {
     pub(crate) fn follow_listeners(&mut self, listeners: &[Listener], context: &WorkerContext) {
         let is_closed = |client: Client| find_listener(listeners, client.listener).is_none();
         self.waiting.retain(|waiting| !is_closed(waiting.client));
+        self.waiting_bytes = self.waiting.iter().map(|one| one.bytes.len()).sum();
         self.end_all(CloseReason::Cut, context, |session| {
             is_closed(session.client)
         });
@@ -380,26 +409,27 @@ impl Sessions {
     /// one.
     pub(crate) fn follow_pools(&mut self, context: &WorkerContext) {
         for slot in 0..self.slots.len() {
-            let Some(session) = &self.slots[slot] else {
-                continue;
-            };
-            let until = session.last_activity + LEAVE_TIME;
-            let mut reason = session.reason_to_leave(context);
-            if reason.is_some() && self.leaving.contains(&slot) {
-                reason = None;
-            }
-            match reason {
-                // A backend that an operator has taken out of use still answers.
-                Some(CloseReason::BackendDown) if session.lacks_answer() && context.now < until => {
-                    self.by_client.remove(&session.client);
-                    self.leaving.insert(slot);
-                    self.leave_at = self.leave_at.max(Some(until));
-                }
-                Some(end) => self.end(slot, end, context),
-                None => {}
-            }
+            self.follow_pool(slot, context);
         }
         self.retry_at = self.retry_at.and(Some(context.now));
+    }
+
+    fn follow_pool(&mut self, slot: usize, context: &WorkerContext) {
+        let Some(session) = &self.slots[slot] else {
+            return;
+        };
+        let until = session.last_activity + LEAVE_TIME;
+        let reason = session.reason_to_leave(context);
+        match reason.filter(|_| !self.leaving.contains(&slot)) {
+            // A backend that an operator has taken out of use still answers.
+            Some(CloseReason::BackendDown) if session.lacks_answer() && context.now < until => {
+                self.by_client.remove(&session.client);
+                self.leaving.insert(slot);
+                self.leave_at = self.leave_at.max(Some(until));
+            }
+            Some(end) => self.end(slot, end, context),
+            None => {}
+        }
     }
 
     /// Ends the sessions beyond this proxy's shares, the longest idle first. Otherwise idle sessions
@@ -422,12 +452,6 @@ impl Sessions {
                 self.end(slot, CloseReason::Evicted, context);
             }
         }
-    }
-
-    /// A new daemon gets the clients' datagrams from now on. The sessions stay only for the
-    /// backends' answers.
-    pub(crate) fn finish(&mut self, now: Time) {
-        self.sweep_at = Some(now);
     }
 
     #[inline(never)]
@@ -457,12 +481,6 @@ impl Sessions {
                 self.pass_on(service, client, since, &bytes, context);
             }
         }
-        if self.sweep_at.is_some_and(|at| at <= now) {
-            self.sweep_at = Some(now + SWEEP_INTERVAL);
-            self.end_all(CloseReason::Closed, context, |session| {
-                !session.lacks_answer() && !session.is_recent(now)
-            });
-        }
         for (service, _) in self.full.extract_if(.., |(_, until)| *until <= now) {
             context.counters(service).set_full(false);
         }
@@ -477,10 +495,7 @@ impl Sessions {
             .filter_map(|(at, sessions)| {
                 Some(sessions.first()?.0 + idle_timeout(ServiceIndex::at(at), context))
             });
-        idle.chain(self.leave_at)
-            .chain(self.retry_at)
-            .chain(self.sweep_at)
-            .min()
+        idle.chain(self.leave_at).chain(self.retry_at).min()
     }
 }
 

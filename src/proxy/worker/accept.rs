@@ -16,7 +16,8 @@ use super::Worker;
 use crate::model::plan::ServiceIndex;
 use crate::model::report::{ProxyReport, ReportLimiter, SampleLimiter};
 use crate::model::source::Source;
-use crate::socket::listener::Listener;
+use crate::model::ticket::Places;
+use crate::socket::listener::{Listener, ListenerId};
 use crate::socket::token::EventSource;
 use crate::tcp::connection::Connection;
 use crate::tcp::relay::Outcome;
@@ -44,20 +45,19 @@ impl Worker {
             Interest::READABLE,
         )?;
         self.next_listener += 1;
-        let port = socket
+        let address = socket
             .local_addr()?
             .as_socket()
-            .map(|address| address.port());
-        let udp_port = if socket.r#type()? == Type::DGRAM {
-            port
-        } else {
-            None
-        };
+            .ok_or(io::ErrorKind::InvalidInput)?;
+        let is_udp = socket.r#type()? == Type::DGRAM;
         self.listeners.push(Listener {
+            id: ListenerId::of(&socket)?,
             number,
             service,
             socket,
-            udp_port,
+            address,
+            routes: self.context.routes_at(address).filter(|_| !is_udp),
+            udp_port: is_udp.then_some(address.port()),
             is_ready: false,
             has_backlog: false,
             tickets: VecDeque::new(),
@@ -67,9 +67,33 @@ impl Worker {
         Ok(())
     }
 
-    /// Accepts the clients that wait at the selected listeners, then closes these listeners.
-    /// Closing a listener resets the clients in its queue.
-    pub(super) fn close_listeners(&mut self, is_selected: impl Fn(&Listener) -> bool) {
+    /// Gives the listeners the routes of a new plan.
+    pub(super) fn update_routes(&mut self) {
+        for index in 0..self.listeners.len() {
+            let listener = &mut self.listeners[index];
+            let before = listener.places();
+            listener.routes = self
+                .context
+                .routes_at(listener.address)
+                .filter(|_| listener.udp_port.is_none());
+            if listener.places() != before {
+                // The waiting clients need other places now, and get new tickets.
+                for ticket in listener.tickets.drain(..) {
+                    self.context.leave_accept_queue(before, ticket);
+                }
+                listener.is_ready = true;
+                self.has_ready_listener = true;
+                self.update_full(self.listeners[index].service);
+            }
+        }
+    }
+
+    /// Accepts the clients that wait at the selected listeners, then removes and returns these
+    /// listeners. Closing the last copy of a listener resets the clients in its queue.
+    pub(super) fn close_listeners(
+        &mut self,
+        is_selected: impl Fn(&Listener) -> bool,
+    ) -> Vec<Listener> {
         for listener in self
             .listeners
             .iter_mut()
@@ -93,9 +117,9 @@ impl Worker {
             .listeners
             .extract_if(.., |listener| is_selected(listener))
             .collect();
-        for listener in closed {
+        for listener in &closed {
             for ticket in &listener.tickets {
-                self.context.leave_accept_queue(listener.service, *ticket);
+                self.context.leave_accept_queue(listener.places(), *ticket);
             }
             self.update_full(listener.service);
             // Otherwise the events continue while a new daemon has a copy of the socket.
@@ -107,29 +131,16 @@ impl Worker {
         if let Some(sessions) = &mut self.sessions {
             sessions.follow_listeners(&self.listeners, &self.context);
         }
-    }
-
-    /// Leaves all new clients to a new daemon, which has copies of the listeners. UDP listeners
-    /// stay open for the backends' answers.
-    pub(super) fn pass_listeners_on(&mut self) {
-        self.close_listeners(|listener| listener.udp_port.is_none());
-        for listener in &mut self.listeners {
-            listener.is_ready = false;
-            let _ = self
-                .poll
-                .registry()
-                .deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
-        }
-        if let Some(sessions) = &mut self.sessions {
-            sessions.finish(self.context.now);
-        }
+        closed
     }
 
     pub(super) fn can_accept(&self, listener: &Listener) -> bool {
         let is_paused = self
             .accept_paused_until
             .is_some_and(|until| until > self.context.now);
-        listener.is_ready && (listener.udp_port.is_some() || !is_paused)
+        listener.is_ready
+            && (listener.udp_port.is_some() || !is_paused)
+            && !self.context.is_paused()
     }
 
     /// Accepts up to [`ACCEPTS_PER_TURN`] clients from each listener.
@@ -143,6 +154,9 @@ impl Worker {
             .is_some_and(|until| until <= self.context.now)
         {
             self.accept_paused_until = None;
+        }
+        if self.context.is_paused() {
+            return;
         }
         // Waiting clients get the places that this loop has freed before new clients do.
         self.context.serve_accept_queue();
@@ -164,7 +178,7 @@ impl Worker {
                 }
                 let listener = &self.listeners[index];
                 // The connection is counted before the accept, because the other workers share the limits.
-                if listener.tickets.is_empty() && self.context.add_connection(listener.service) {
+                if listener.tickets.is_empty() && self.context.add_client(listener.places()) {
                     self.accept_client(index, has_waited);
                 } else {
                     self.queue_clients(index);
@@ -183,9 +197,9 @@ impl Worker {
         listener.is_ready = false;
         let had_tickets = !listener.tickets.is_empty();
         for _ in listener.tickets.len()..listener.queue_length() {
-            let ticket = self
-                .context
-                .join_accept_queue(listener.service, listener.number);
+            let tag = self.context.next_tag();
+            let ticket = self.context.ticket(self.context.now, tag, listener.number);
+            self.context.join_accept_queue(listener.places(), ticket);
             listener.tickets.push_back(ticket);
         }
         if !had_tickets && !listener.tickets.is_empty() {
@@ -195,17 +209,20 @@ impl Worker {
     }
 
     /// Accepts the first client of the listener with this number. A place is reserved for it.
-    pub(super) fn accept_queued_client(&mut self, service: ServiceIndex, number: usize) {
+    pub(super) fn accept_queued_client(&mut self, places: Places, number: usize) {
         let found = self
             .listeners
             .binary_search_by_key(&number, |listener| listener.number);
-        let Ok(index) = found else {
-            self.context.remove_connection(service);
+        let Some(index) = found
+            .ok()
+            .filter(|index| self.listeners[*index].places() == places)
+        else {
+            self.context.remove_client(places);
             return;
         };
         self.listeners[index].tickets.pop_front();
         if self.listeners[index].tickets.is_empty() {
-            self.update_full(service);
+            self.update_full(self.listeners[index].service);
         }
         // If the accept fails, the client is left without a ticket, and no event follows.
         self.listeners[index].is_ready = true;
@@ -229,7 +246,7 @@ impl Worker {
             return;
         }
         let service = listener.service;
-        let is_node_full = !self.context.is_service_full(service);
+        let is_node_full = listener.routes.is_some() || !self.context.is_service_full(service);
         let active = self.context.counters(service).active.get() as usize;
         let count = if is_node_full {
             self.connections.len()
@@ -270,19 +287,27 @@ impl Worker {
         let service = listener.service;
         let accepted = rustix::net::accept_with(&listener.socket, flags);
         if accepted.is_err() {
-            self.context.remove_connection(service);
+            self.context.remove_client(listener.places());
         }
         match accepted {
             Ok(client) => {
                 let slot = self.connections.reserve();
                 let client = TcpStream::from(client);
                 if listener.samples.is_due(self.context.now) {
-                    self.record_sample(service, &client);
+                    self.record_sample(index, &client);
                 }
-                let connection =
-                    Connection::accept(client, has_waited, service, slot, &mut self.context);
+                let (listener, context) = (&self.listeners[index], &mut self.context);
+                let is_routed = listener.routes.is_some();
+                let connection = if is_routed {
+                    Connection::accept_undecided(client, listener, slot, context)
+                } else {
+                    Connection::accept(client, has_waited, service, slot, context)
+                };
                 self.connections.fill(slot, connection);
                 self.apply(slot, Outcome::Wait);
+                if is_routed {
+                    self.limit_undecided();
+                }
             }
             Err(Errno::AGAIN) => listener.is_ready = false,
             Err(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM) => {
@@ -310,15 +335,30 @@ impl Worker {
         }
     }
 
+    /// Ends the oldest client without a service if there are too many. A real client sends its hello
+    /// at once, so silent ones can't keep it out.
+    fn limit_undecided(&mut self) {
+        let limits = &self.context.limits;
+        if limits.undecided.open() > limits.max_unserved()
+            && let Some(oldest) = self.context.undecided.first().copied()
+            && let Some(connection) = self.connections.get_mut(oldest.slot)
+        {
+            let outcome = connection.decide_or_give_way(oldest.slot, &mut self.context);
+            self.apply(oldest.slot, outcome);
+        }
+    }
+
     /// Records the two addresses of a client for the trial of a reload.
     #[cold]
-    fn record_sample(&self, service: ServiceIndex, client: &TcpStream) {
-        let shared = &self.context.shared;
+    fn record_sample(&self, index: usize, client: &TcpStream) {
+        let (listener, shared) = (&self.listeners[index], &self.context.shared);
         if let Ok(frontend) = client.local_addr() {
             shared.frontends.record(Transport::Tcp, frontend);
         }
-        if let Ok(source) = client.peer_addr() {
-            let id = self.context.service_id(service);
+        if listener.routes.is_none()
+            && let Ok(source) = client.peer_addr()
+        {
+            let id = self.context.service_id(listener.service);
             shared.clients.record(id, source.ip());
         }
     }

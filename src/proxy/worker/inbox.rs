@@ -6,14 +6,21 @@ use std::sync::{Arc, OnceLock, mpsc};
 
 use socket2::Socket;
 
+use super::Worker;
 use crate::balance::pools::PoolTable;
 use crate::context::service_table::WorkerPlan;
 use crate::model::plan::ServiceIndex;
 use crate::tcp::listing::Listing;
 use chinthe_core::Time;
 
+/// One worker's part of a `ConnectionCount`.
+pub(crate) type WorkerCount = Arc<OnceLock<u64>>;
+
+/// See `Proxy::call_worker`.
+pub(crate) type Call = Box<dyn FnOnce(&mut Worker) + Send>;
+
 /// Changes that the worker has not applied yet.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct WorkerInbox {
     pub(crate) plan: Option<WorkerPlan>,
     pub(crate) pools: Option<Arc<PoolTable>>,
@@ -21,14 +28,14 @@ pub(crate) struct WorkerInbox {
     pub(crate) opened: Vec<(ServiceIndex, Socket)>,
     pub(crate) closed: Vec<(ServiceIndex, SocketAddr)>,
     pub(crate) close_all_listeners: bool,
-    pub(crate) pass_listeners_on: bool,
-    pub(crate) cut_services: Vec<ServiceIndex>,
+    /// The worker makes them in this order, after the other changes.
+    pub(crate) calls: Vec<Call>,
     /// See `Proxy::copy_listeners`.
     pub(crate) copy_listeners_to: Option<mpsc::Sender<io::Result<Socket>>>,
     /// See `Proxy::abandon_connections`.
-    pub(crate) abandoned: Vec<(Option<ServiceIndex>, Vec<IpAddr>)>,
+    pub(crate) abandoned: Vec<(Option<ServiceIndex>, Vec<IpAddr>, WorkerCount)>,
     /// See `Proxy::count_connections`.
-    pub(crate) counts: Vec<(Vec<IpAddr>, Arc<OnceLock<u64>>)>,
+    pub(crate) counts: Vec<(Vec<IpAddr>, WorkerCount)>,
     /// See `Proxy::list_connections`.
     pub(crate) listings: Vec<Listing>,
     pub(crate) stop_at: Option<Time>,

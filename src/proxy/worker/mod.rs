@@ -1,12 +1,14 @@
 //! One worker: a thread with an event loop, its listeners and its connections.
 
 mod accept;
+pub(crate) mod handover;
 pub(crate) mod inbox;
 mod spin;
 mod timers;
 
 use std::collections::VecDeque;
 use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, TryLockError, mpsc};
 use std::time::Duration;
 
@@ -21,6 +23,7 @@ use crate::context::admission::Admission;
 use crate::model::clock::now;
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
+use crate::model::ticket::Places;
 use crate::socket::listener::Listener;
 use crate::socket::token::EventSource;
 use crate::tcp::connection::Connection;
@@ -28,7 +31,7 @@ use crate::tcp::listing::Listing;
 use crate::tcp::relay::Outcome;
 use crate::tcp::table::ConnectionTable;
 use crate::udp::table::Sessions;
-use chinthe_core::Time;
+use chinthe_core::{BackendId, Time};
 
 pub(crate) struct Worker {
     poll: Poll,
@@ -231,9 +234,8 @@ impl Worker {
         let abandoned = std::mem::take(&mut inbox.abandoned);
         let counts = std::mem::take(&mut inbox.counts);
         let close_all_listeners = inbox.close_all_listeners || self.stop_at.is_some();
-        let pass_listeners_on = std::mem::take(&mut inbox.pass_listeners_on);
+        let calls = std::mem::take(&mut inbox.calls);
         let copy_listeners_to = inbox.copy_listeners_to.take();
-        let cut_services = std::mem::take(&mut inbox.cut_services);
         self.listings.append(&mut inbox.listings);
         drop(inbox);
         if !closed.is_empty() {
@@ -256,6 +258,7 @@ impl Worker {
         }
         if let Some(plan) = plan {
             self.context.set_plan(plan);
+            self.update_routes();
             for (service, socket) in opened {
                 if let Err(error) = self.add_listener(service, socket) {
                     tracing::error!(%error, "a proxy worker could not register a listener");
@@ -275,25 +278,19 @@ impl Worker {
                 sessions.follow_shares(&self.context);
             }
         }
-        for (service, addresses) in abandoned {
+        for (service, addresses, count) in abandoned {
             if let Some(sessions) = &mut self.sessions {
                 sessions.end_all(CloseReason::Cut, &self.context, |session| {
                     service.is_none_or(|service| service == session.service)
                         && addresses.contains(&session.client.frontend.ip())
                 });
             }
-            self.cut_connections(|connection| {
+            let is_selected = |connection: &Connection| {
                 service.is_none_or(|service| service == connection.service)
                     && connection.is_to(&addresses)
-            });
-        }
-        for service in cut_services {
-            if let Some(sessions) = &mut self.sessions {
-                sessions.end_all(CloseReason::Cut, &self.context, |session| {
-                    session.service == service
-                });
-            }
-            self.cut_connections(|connection| connection.service == service);
+            };
+            // Nothing else sets it.
+            let _ = count.set(self.cut_connections(is_selected));
         }
         for (addresses, count) in counts {
             let connections = self
@@ -322,8 +319,8 @@ impl Worker {
                 .iter()
                 .try_for_each(|listener| recipient.send(listener.socket.try_clone()));
         }
-        if pass_listeners_on {
-            self.pass_listeners_on();
+        for call in calls {
+            call(self);
         }
         if close_all_listeners {
             self.close_listeners(|_| true);
@@ -362,22 +359,28 @@ impl Worker {
         // Places that arrive during this call wait for the next loop, so they can't starve the
         // open connections.
         let admissions: Vec<Admission> = self.admissions.try_iter().collect();
-        for Admission {
-            service,
-            ticket,
-            backend,
-        } in admissions
-        {
-            let Some(place) = backend else {
-                self.accept_queued_client(service, ticket.slot);
-                continue;
-            };
-            match self.connections.get_mut(ticket.slot) {
-                Some(connection) if connection.has_ticket(ticket) => {
-                    let outcome = connection.take_place(place, ticket.slot, &mut self.context);
-                    self.apply(ticket.slot, outcome);
+        for admission in admissions {
+            let (Admission::Accept(ticket, _) | Admission::Backend(ticket, ..)) = admission;
+            let slot = ticket.slot;
+            let waiting = self
+                .connections
+                .get_mut(slot)
+                .filter(|connection| connection.has_ticket(ticket));
+            match (admission, waiting) {
+                (Admission::Accept(_, Places::Service(_)), Some(connection)) => {
+                    let outcome = connection.enter_service(slot, &mut self.context);
+                    self.apply(slot, outcome);
                 }
-                Some(_) | None => {
+                (Admission::Accept(_, places @ Places::Service(_)), None) => {
+                    self.context.remove_client(places);
+                }
+                // The ticket's slot is the number of a listener.
+                (Admission::Accept(_, places), _) => self.accept_queued_client(places, slot),
+                (Admission::Backend(_, _, place), Some(connection)) => {
+                    let outcome = connection.take_place(place, slot, &mut self.context);
+                    self.apply(slot, outcome);
+                }
+                (Admission::Backend(_, service, place), None) => {
                     drop(place);
                     self.context.serve_backend_queue(service);
                 }
@@ -453,7 +456,20 @@ impl Worker {
         }
     }
 
-    fn cut_connections(&mut self, is_selected: impl Fn(&Connection) -> bool) {
+    /// See [`Proxy::probe_connections`](crate::Proxy::probe_connections).
+    pub(crate) fn probe_connections(&mut self, backend: Option<BackendId>, except: &[IpAddr]) {
+        self.context.probes_end_at = self.context.now + PROBE_TIME;
+        for slot in 0..self.connections.slots() {
+            if let Some(connection) = self.connections.get_mut(slot) {
+                connection.begin_probes(backend, except, &self.context);
+                self.apply(slot, Outcome::Wait);
+            }
+        }
+    }
+
+    /// Returns how many connections were selected.
+    fn cut_connections(&mut self, is_selected: impl Fn(&Connection) -> bool) -> u64 {
+        let mut count = 0;
         for slot in 0..self.connections.slots() {
             if self
                 .connections
@@ -462,10 +478,15 @@ impl Worker {
             {
                 self.context.shared.cut.add(1);
                 self.apply(slot, Outcome::Close(CloseReason::Cut));
+                count += 1;
             }
         }
+        count
     }
 }
+
+/// Long enough for three probes, because the first ones can be lost just after a network repair.
+const PROBE_TIME: Duration = Duration::from_millis(3500);
 
 const EVENTS_PER_LOOP: usize = 1024;
 

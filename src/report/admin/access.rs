@@ -1,17 +1,17 @@
-//! The clients that may change something, or list the connections: every user of the Unix socket,
-//! and TCP clients with the token.
+//! What each client may do. Operators are the users of the Unix socket, and TCP clients with the
+//! token. Only they may change something, list the connections, or read the output of commands.
 
 use std::fs::File;
-use std::io::{self, Read};
-use std::net::SocketAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use hyper::header::{self, HeaderValue};
 use hyper::{Request, StatusCode};
 
-use super::http::{Reply, problem, with_header};
-use chinthe_config::Failure;
+use super::http::{Reply, parameter, problem, with_header};
+use chinthe_config::{Access, Failure, Text, is_control};
 
 /// The shortest admin token, in bytes. A shorter one could be guessed over the network.
 const MIN_TOKEN: usize = 16;
@@ -57,19 +57,14 @@ pub fn read_token(path: &Path, file: io::Result<File>) -> Result<String, Failure
             "run `chmod 640` on it: only its owner and its group may read it",
         ));
     }
-    let mut bytes = Vec::new();
-    file.take(2 * MAX_TOKEN as u64)
-        .read_to_end(&mut bytes)
-        .map_err(unreadable)?;
-    let token = bytes.trim_ascii();
-    match std::str::from_utf8(token) {
-        Ok(text)
-            if (MIN_TOKEN..=MAX_TOKEN).contains(&text.len())
-                && text.bytes().all(|byte| byte.is_ascii_graphic()) =>
+    let content = Text::read(file, 2 * MAX_TOKEN).map_err(unreadable)?;
+    match content.text.trim() {
+        text if (MIN_TOKEN..=MAX_TOKEN).contains(&text.len())
+            && text.bytes().all(|byte| byte.is_ascii_graphic()) =>
         {
             Ok(text.to_owned())
         }
-        Ok(_) | Err(_) => Err(Failure::new(
+        _ => Err(Failure::new(
             format!(
                 "the token file `{path}` must contain {MIN_TOKEN} to {MAX_TOKEN} printable ASCII characters without spaces"
             ),
@@ -77,6 +72,11 @@ pub fn read_token(path: &Path, file: io::Result<File>) -> Result<String, Failure
         )),
     }
 }
+
+/// The header in which a command sends the name of the user behind `sudo`, encoded as in a query.
+pub(super) const USER_HEADER: &str = "chinthe-user";
+/// The longest such name, in bytes.
+const MAX_USER: usize = 64;
 
 /// How a client is connected.
 #[derive(Debug, Clone, Copy)]
@@ -87,9 +87,51 @@ pub(super) enum Transport {
     Socket(Option<u32>),
 }
 
+/// The requests that a listener accepts from a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rights {
+    /// Those of this level, with or without the token.
+    UpTo(Access),
+    /// All with the token, and otherwise those of `admin.node_access`.
+    TokenOrNodeAccess,
+}
+
+impl Rights {
+    /// The rights of a client that has connected to `admin.listen`. That can be 0.0.0.0, which all
+    /// clients of a VIP reach.
+    pub(super) fn at_listen(from: IpAddr, to: IpAddr) -> Self {
+        // A local client of an address of this machine has that address as its source.
+        if from.to_canonical().is_loopback() || from == to {
+            Self::UpTo(Access::Write)
+        } else {
+            Self::TokenOrNodeAccess
+        }
+    }
+}
+
 /// Checks whether the client has an operator's rights. Returns a description of the operator for
 /// the log, or the reply that refuses the request.
 pub(super) fn authorize<B>(
+    request: &Request<B>,
+    transport: Transport,
+    token: Option<&Token>,
+) -> Result<String, Box<Reply>> {
+    let proven = check_rights(request, transport, token)?;
+    // The name is only the client's claim, so the description also has what the node has verified.
+    let claimed = request
+        .headers()
+        .get(USER_HEADER)
+        .and_then(|name| name.to_str().ok());
+    let name = claimed.and_then(|name| parameter(&format!("name={name}"), "name"));
+    Ok(match name {
+        Some(name) if (1..=MAX_USER).contains(&name.len()) && !name.contains(is_control) => {
+            format!("{name} ({proven})")
+        }
+        _ => proven,
+    })
+}
+
+fn check_rights<B>(
     request: &Request<B>,
     transport: Transport,
     token: Option<&Token>,
@@ -104,11 +146,13 @@ pub(super) fn authorize<B>(
         ));
     }
     let from = match transport {
+        // A proxy can lead a browser to the socket, so a web page needs the token there, too.
+        Transport::Socket(_) if page.is_some() => "a web page over the socket".to_owned(),
         Transport::Socket(Some(uid)) => return Ok(format!("user {uid} over the socket")),
         Transport::Socket(None) => return Ok("unknown user over the socket".to_owned()),
-        Transport::Tcp(from) | Transport::Tls(from) => from,
+        Transport::Tcp(from) | Transport::Tls(from) => from.ip().to_string(),
     };
-    let disabled = "this request is disabled over TCP: set `admin.token_file` on this node and restart it, or use the Unix socket \
+    let disabled = "this request is disabled over TCP: set `admin.token_file` on this node and reload it, or use the Unix socket \
                     on the node itself";
     let token = token.ok_or_else(|| forbidden(disabled))?;
     let Some(presented) = request.headers().get(header::AUTHORIZATION) else {
@@ -117,9 +161,9 @@ pub(super) fn authorize<B>(
         )));
     };
     if bearer(presented.as_bytes()).is_some_and(|presented| token.matches(presented)) {
-        Ok(format!("token from {}", from.ip()))
+        Ok(format!("token from {from}"))
     } else {
-        tracing::debug!(%from, "a request for a change had a wrong token");
+        tracing::debug!(%from, "a request had a wrong token");
         Err(Box::new(unauthorized("the token is wrong")))
     }
 }
@@ -133,11 +177,8 @@ fn unauthorized(detail: &str) -> Reply {
 /// because a foreign name can resolve to this address. The token is.
 fn is_own_page(origin: &HeaderValue, transport: Transport, host: Option<&HeaderValue>) -> bool {
     let scheme = match transport {
-        Transport::Tcp(_) => "http://",
+        Transport::Tcp(_) | Transport::Socket(_) => "http://",
         Transport::Tls(_) => "https://",
-        // Trust no web page on the Unix socket, which needs no token. If a proxy leads to the
-        // socket, any page could otherwise make a browser send requests with an operator's rights.
-        Transport::Socket(_) => return false,
     };
     let origin = origin.as_bytes().strip_prefix(scheme.as_bytes());
     origin.is_some() && origin == host.map(HeaderValue::as_bytes)
@@ -223,6 +264,21 @@ mod tests {
                 .is_some_and(|hint| hint.contains("admin.token_file")),
             "{missing}"
         );
+    }
+
+    #[test]
+    fn only_clients_on_this_machine_read_everything_at_listen() {
+        for (from, to, is_local) in [
+            ("127.0.0.1", "127.0.0.2", true),
+            ("::ffff:127.0.0.1", "::ffff:127.0.0.2", true),
+            ("192.0.2.1", "192.0.2.1", true),
+            ("192.0.2.9", "192.0.2.1", false),
+            ("::ffff:192.0.2.9", "::ffff:192.0.2.1", false),
+        ] {
+            let [from, to] = [from, to].map(|ip| ip.parse().expect("an address"));
+            let rights = Rights::at_listen(from, to);
+            assert_eq!(rights == Rights::UpTo(Access::Write), is_local, "{from}");
+        }
     }
 
     #[test]

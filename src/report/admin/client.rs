@@ -19,11 +19,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
+use super::access::USER_HEADER;
 use super::daemon::ReloadScope;
 use super::daemon::{AdoptRequest, Reloaded};
 use super::events::{EventList, StoredEvent};
 use super::http::{encode, problem_detail};
-use super::overrides::{OverrideList, OverrideRequest};
+use super::overrides::{OverrideReply, OverrideRequest};
 use super::{operator_api, tls};
 use crate::status::{ProxyConnections, Status};
 use chinthe_config::{ErrorReport, Failure};
@@ -121,6 +122,38 @@ fn url_host(host: &str) -> String {
     }
 }
 
+/// The admin server that a command asks.
+#[derive(Clone)]
+pub struct AdminServer {
+    /// Where the server listens.
+    pub address: ServerAddress,
+    /// The token that each request carries.
+    pub token: Option<String>,
+}
+
+/// The server at this address, without a token.
+impl From<ServerAddress> for AdminServer {
+    fn from(address: ServerAddress) -> Self {
+        Self {
+            address,
+            token: None,
+        }
+    }
+}
+
+impl Display for AdminServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.address.fmt(f)
+    }
+}
+
+/// Leaves out the token.
+impl fmt::Debug for AdminServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.address, f)
+    }
+}
+
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
@@ -156,7 +189,10 @@ impl From<ClientError> for ErrorReport {
                     "run this command on the node itself: no token is needed there"
                 }
                 StatusCode::CONFLICT => {
-                    "nothing has changed; `chinthe explain VIP` compares the nodes, and `--force` overrides the refusal of a drain"
+                    "nothing has changed; `--force` overrides the refusal of a drain or of a timed override, and `chinthe explain VIP` compares the nodes"
+                }
+                StatusCode::GATEWAY_TIMEOUT => {
+                    "a node gets overrides at port 7780/udp; `chinthe status` shows what is wrong with it. Repeat the command before you rely on it"
                 }
                 StatusCode::SERVICE_UNAVAILABLE => "see `chinthe status` and the log of that node",
                 _ => "`chinthe status` lists services, backends and nodes",
@@ -167,14 +203,14 @@ impl From<ClientError> for ErrorReport {
 }
 
 /// Gets the status, also as the JSON text that the node sent. Blocks for up to 5 s.
-pub fn fetch_status(target: &ServerAddress) -> Result<(String, Status), ClientError> {
+pub fn fetch_status(target: &AdminServer) -> Result<(String, Status), ClientError> {
     let json = get(target, "/api/v1/status")?;
     let status = parse(target, &json)?;
     Ok((json, status))
 }
 
 /// Gets the state with which the trial of a file compares it. Blocks for up to 5 s.
-pub fn fetch_baseline<T: DeserializeOwned>(target: &ServerAddress) -> Result<T, ClientError> {
+pub fn fetch_baseline<T: DeserializeOwned>(target: &AdminServer) -> Result<T, ClientError> {
     let json = get(target, "/api/v1/baseline")?;
     let baseline = parse(target, &json)?;
     Ok(baseline)
@@ -182,77 +218,54 @@ pub fn fetch_baseline<T: DeserializeOwned>(target: &ServerAddress) -> Result<T, 
 
 /// Gets the open connections of one service, or of all, as JSON and parsed. Blocks for up to 5 s.
 pub fn fetch_connections(
-    target: &ServerAddress,
-    token: Option<&str>,
+    target: &AdminServer,
     service: Option<&str>,
 ) -> Result<(String, ProxyConnections), ClientError> {
     let query = service
         .map(|service| format!("?service={}", encode(service)))
         .unwrap_or_default();
-    let get = with_token(Request::get(format!("/api/v1/connections{query}")), token);
+    let get = Request::get(format!("/api/v1/connections{query}"));
     let json = request(REQUEST_TIMEOUT, target, get, String::new())?;
     let list = parse(target, &json)?;
     Ok((json, list))
 }
 
 /// Takes a VIP from keepalived, or gives it back. Blocks for up to 5 s.
-pub fn adopt(
-    target: &ServerAddress,
-    token: Option<&str>,
-    order: &AdoptRequest,
-) -> Result<String, ClientError> {
+pub fn adopt(target: &AdminServer, order: &AdoptRequest) -> Result<String, ClientError> {
     let path = format!(
         "/api/v1/adopt?vip={}{}",
         encode(&order.vip),
         if order.undo { "&undo" } else { "" }
     );
-    request_change(REQUEST_TIMEOUT, target, token, &path)
+    request_change(REQUEST_TIMEOUT, target, &path)
 }
 
 /// Removes a dead node from the cluster. Returns a sentence for the operator. Blocks for up to 5 s.
-pub fn forget(
-    target: &ServerAddress,
-    token: Option<&str>,
-    node: &str,
-) -> Result<String, ClientError> {
+pub fn forget(target: &AdminServer, node: &str) -> Result<String, ClientError> {
     let path = format!("/api/v1/forget?node={}", encode(node));
-    request_change(REQUEST_TIMEOUT, target, token, &path)
+    request_change(REQUEST_TIMEOUT, target, &path)
 }
 
 /// Gets the events that the node stores. Blocks for up to 5 s.
-pub fn fetch_events(target: &ServerAddress) -> Result<EventList, ClientError> {
+pub fn fetch_events(target: &AdminServer) -> Result<EventList, ClientError> {
     parse(target, &get(target, "/api/v1/events")?)
 }
 
-/// Sets an override. Returns the overrides of its target. Blocks for up to 5 s. Without an answer
-/// the override may be set or not.
+/// Sets an override. Blocks until the running nodes have it, or for 40 s. Without an answer the
+/// override may be set or not.
 pub fn set_override(
-    target: &ServerAddress,
-    token: Option<&str>,
+    target: &AdminServer,
     order: &OverrideRequest,
-) -> Result<OverrideList, ClientError> {
-    // The drain of a node can wait for another one's start.
-    let is_for_node = matches!(order.target, chinthe_core::OverrideTarget::Node { .. });
-    let timeout = if is_for_node {
-        RELOAD_TIMEOUT
-    } else {
-        REQUEST_TIMEOUT
-    };
+) -> Result<OverrideReply, ClientError> {
+    let timeout = operator_api::LONGEST_OVERRIDE + REQUEST_TIMEOUT;
     let post =
         Request::post("/api/v1/administration").header(header::CONTENT_TYPE, "application/json");
-    parse(
-        target,
-        &request(timeout, target, with_token(post, token), order.to_json())?,
-    )
+    parse(target, &request(timeout, target, post, order.to_json())?)
 }
 
 /// Reloads the configuration of a node, or of the cluster. Blocks for up to 33 s.
 /// Without an answer the node may have reloaded or not.
-pub fn reload(
-    target: &ServerAddress,
-    token: Option<&str>,
-    scope: &ReloadScope,
-) -> Result<Reloaded, ClientError> {
+pub fn reload(target: &AdminServer, scope: &ReloadScope) -> Result<Reloaded, ClientError> {
     let (mut query, force) = match scope {
         ReloadScope::Node { force } => (String::new(), force),
         ReloadScope::Cluster {
@@ -270,54 +283,35 @@ pub fn reload(
     if *force {
         query.push_str("&force");
     }
-    request_change(
-        RELOAD_TIMEOUT,
-        target,
-        token,
-        &format!("/api/v1/reload?{query}"),
-    )
+    request_change(RELOAD_TIMEOUT, target, &format!("/api/v1/reload?{query}"))
 }
 
 /// Reports to a node that `apply` has refused the file on its disk. Blocks for up to 5 s.
-pub fn report_refusal(
-    target: &ServerAddress,
-    token: Option<&str>,
-    error: &str,
-) -> Result<(), ClientError> {
+pub fn report_refusal(target: &AdminServer, error: &str) -> Result<(), ClientError> {
     /// The request has to fit into the server's limit for headers.
     const MAX_CHARACTERS: usize = 400;
     let error: String = error.chars().take(MAX_CHARACTERS).collect();
     let path = format!("/api/v1/refusal?error={}", encode(&error));
-    request_change(REQUEST_TIMEOUT, target, token, &path)
+    request_change(REQUEST_TIMEOUT, target, &path)
 }
 
 /// Upgrades a node: replaces its daemon by the installed binary. With `if_new`, the node only
 /// reloads if that binary is already running.
-pub fn upgrade(
-    target: &ServerAddress,
-    token: Option<&str>,
-    if_new: bool,
-) -> Result<Reloaded, ClientError> {
+pub fn upgrade(target: &AdminServer, if_new: bool) -> Result<Reloaded, ClientError> {
     let path = if if_new {
         "/api/v1/upgrade?if_new"
     } else {
         "/api/v1/upgrade"
     };
-    request_change(RELOAD_TIMEOUT, target, token, path)
+    request_change(RELOAD_TIMEOUT, target, path)
 }
 
 fn request_change<T: DeserializeOwned>(
     limit: Duration,
-    target: &ServerAddress,
-    token: Option<&str>,
+    target: &AdminServer,
     path: &str,
 ) -> Result<T, ClientError> {
-    match request(
-        limit,
-        target,
-        with_token(Request::post(path), token),
-        String::new(),
-    ) {
+    match request(limit, target, Request::post(path), String::new()) {
         Err(ClientError::Refused {
             status: StatusCode::UNPROCESSABLE_ENTITY,
             detail,
@@ -330,7 +324,7 @@ fn request_change<T: DeserializeOwned>(
 /// Follows a node's event stream, and passes each event with an id above `after` to `handle`.
 /// Blocks until `handle` returns `Break`, or the stream fails.
 pub fn follow_events(
-    target: &ServerAddress,
+    target: &AdminServer,
     after: u64,
     mut handle: impl FnMut(StoredEvent) -> ControlFlow<()>,
 ) -> Result<(), ClientError> {
@@ -364,18 +358,11 @@ pub fn follow_events(
     })
 }
 
-fn with_token(request: request::Builder, token: Option<&str>) -> request::Builder {
-    match token {
-        Some(token) => request.header(header::AUTHORIZATION, format!("Bearer {token}")),
-        None => request,
-    }
-}
-
-fn parse<T: DeserializeOwned>(target: &ServerAddress, json: &str) -> Result<T, ClientError> {
+fn parse<T: DeserializeOwned>(target: &AdminServer, json: &str) -> Result<T, ClientError> {
     serde_json::from_str(json).map_err(|error| not_a_node(target, &error))
 }
 
-fn not_a_node(target: &ServerAddress, error: &dyn Display) -> ClientError {
+fn not_a_node(target: &AdminServer, error: &dyn Display) -> ClientError {
     let hint = "use the port of `admin.listen`, 7781 by default, and `https://` if the port has a certificate";
     Failure::new(
         format!("the server at `{target}` is not a chinthe node: {error}"),
@@ -384,7 +371,7 @@ fn not_a_node(target: &ServerAddress, error: &dyn Display) -> ClientError {
     .into()
 }
 
-fn no_answer(target: &ServerAddress) -> ClientError {
+fn no_answer(target: &AdminServer) -> ClientError {
     Failure::new(format!("the node at `{target}` does not answer"), SEE_LOG).into()
 }
 
@@ -395,14 +382,14 @@ fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, Clien
         .map_err(|error| Failure::new(format!("cannot start the client: {error}"), hint))?
 }
 
-fn get(target: &ServerAddress, path: &str) -> Result<String, ClientError> {
+fn get(target: &AdminServer, path: &str) -> Result<String, ClientError> {
     request(REQUEST_TIMEOUT, target, Request::get(path), String::new())
 }
 
 /// Sends one request, and returns the complete body of its reply.
 fn request(
     limit: Duration,
-    target: &ServerAddress,
+    target: &AdminServer,
     request: request::Builder,
     body: String,
 ) -> Result<String, ClientError> {
@@ -417,10 +404,7 @@ fn request(
     })
 }
 
-async fn read_body(
-    target: &ServerAddress,
-    reply: Response<Incoming>,
-) -> Result<Bytes, ClientError> {
+async fn read_body(target: &AdminServer, reply: Response<Incoming>) -> Result<Bytes, ClientError> {
     let body = Limited::new(reply.into_body(), MAX_REPLY).collect().await;
     Ok(body.map_err(|error| not_a_node(target, &error))?.to_bytes())
 }
@@ -430,12 +414,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection for S {}
 
 /// Connects and sends a request. Returns the reply if its status is 200.
 async fn send(
-    target: &ServerAddress,
+    target: &AdminServer,
     request: request::Builder,
     body: String,
 ) -> Result<Response<Incoming>, ClientError> {
     let unreachable = |error| connect_error(target, &error);
-    let (host, stream): (&str, Box<dyn Connection>) = match target {
+    let (host, stream): (&str, Box<dyn Connection>) = match &target.address {
         ServerAddress::Socket(path) => {
             let socket = chinthe_config::files::Handle::of(path).map_err(unreachable)?;
             (
@@ -451,13 +435,21 @@ async fn send(
             let stream = TcpStream::connect((host.as_str(), *port))
                 .await
                 .map_err(unreachable)?;
-            if let ServerAddress::Tls(.., ca_file) = target {
+            if let ServerAddress::Tls(.., ca_file) = &target.address {
                 let stream = tls::connect(stream, host, ca_file).await;
                 (host, Box::new(stream.map_err(unreachable)?))
             } else {
                 (host, Box::new(stream))
             }
         }
+    };
+    let request = match &target.token {
+        Some(token) => request.header(header::AUTHORIZATION, format!("Bearer {token}")),
+        None => request,
+    };
+    let request = match std::env::var("SUDO_USER") {
+        Ok(user) => request.header(USER_HEADER, encode(&user)),
+        Err(_) => request,
     };
     let request = request
         .header(header::HOST, url_host(host))
@@ -471,7 +463,7 @@ async fn send(
     let reply = sender
         .send_request(request)
         .await
-        .map_err(|error| match target {
+        .map_err(|error| match target.address {
             ServerAddress::Socket(_) if !error.is_parse() => Failure::new(
                 format!("the daemon at `{target}` has ended before it answered"),
                 SEE_LOG,
@@ -485,7 +477,7 @@ async fn send(
     }
     let detail = problem_detail(&read_body(target, reply).await?).unwrap_or_default();
     Err(ClientError::Refused {
-        target: target.clone(),
+        target: target.address.clone(),
         status,
         detail,
     })
@@ -495,12 +487,14 @@ async fn send(
 fn refusal(status: StatusCode, detail: &str) -> String {
     if detail.is_empty() {
         format!("answers {status}")
+    } else if status == StatusCode::GATEWAY_TIMEOUT {
+        format!("reports: {detail}")
     } else {
         format!("refuses: {detail}")
     }
 }
 
-fn connect_error(target: &ServerAddress, error: &io::Error) -> Failure {
+fn connect_error(target: &AdminServer, error: &io::Error) -> Failure {
     let reason = match error.kind() {
         io::ErrorKind::NotFound => "the socket does not exist".to_owned(),
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
@@ -509,7 +503,7 @@ fn connect_error(target: &ServerAddress, error: &io::Error) -> Failure {
         }
         _ => error.to_string(),
     };
-    let hint = match target {
+    let hint = match &target.address {
         _ if error.kind() == io::ErrorKind::PermissionDenied => {
             "run this command as root or as a member of the daemon's group, or use `--admin http://HOST:7781`"
         }
@@ -601,7 +595,7 @@ mod tests {
             let _ = stream.write_all(&reply);
             String::from_utf8_lossy(&head[..length]).into_owned()
         });
-        let result = fetch_status(&tcp("127.0.0.1", port));
+        let result = fetch_status(&tcp("127.0.0.1", port).into());
         let request = server.join().expect("no panic");
         assert!(
             request.starts_with("GET /api/v1/status HTTP/1.1\r\n"),
@@ -659,7 +653,8 @@ mod tests {
     fn a_missing_socket_is_an_error_with_a_hint() {
         let missing =
             std::env::temp_dir().join(format!("chinthe-no-socket-{}", std::process::id()));
-        let error = fetch_status(&ServerAddress::Socket(missing)).expect_err("there is no socket");
+        let error =
+            fetch_status(&ServerAddress::Socket(missing).into()).expect_err("there is no socket");
         let ClientError::Failed(Failure { message, hint }) = error else {
             panic!("{error}")
         };

@@ -10,11 +10,10 @@ use hyper::StatusCode;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::access::{Token, Transport};
+use super::access::{Rights, Token, Transport};
 use super::daemon::{Daemon, RequestCounts};
 use super::events::EventLog;
 use super::host_names::HostNames;
-use chinthe_config::Access;
 
 /// Everything that an endpoint needs for its reply.
 pub(super) struct Context {
@@ -29,7 +28,7 @@ pub(super) struct Context {
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) transport: Transport,
-    pub(super) access: Access,
+    pub(super) rights: Rights,
     /// Limits how many clients of the same listener can follow the event stream at once.
     pub(super) subscribers: Arc<Semaphore>,
     /// When the client last sent a request or took an event.

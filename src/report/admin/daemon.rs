@@ -1,6 +1,7 @@
 //! The interface between the server and the daemon: what the server shows, and what it passes on.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
@@ -8,10 +9,10 @@ use tokio::sync::{oneshot, watch};
 use super::access::Token;
 use super::events::EventLog;
 use super::host_names::HostNames;
-use super::overrides::{OverrideList, OverrideRequest};
+use super::overrides::{OverrideList, OverrideReply, OverrideRequest};
 use crate::status::{ProxyConnections, Status, Summary};
 use crate::telemetry::MetricsFormat;
-use chinthe_config::ErrorReport;
+use chinthe_config::{Access, ErrorReport};
 
 /// The daemon as the admin server uses it. The methods run on the server's thread and must not
 /// block. If the daemon is too busy for a change, it drops the sender of the result. `operator`
@@ -30,6 +31,10 @@ pub trait Daemon {
         self.status().into()
     }
 
+    /// `admin.node_access` of the running configuration.
+    fn node_access(&self) -> Access {
+        Access::Metrics
+    }
     /// The body of `/metrics`. `requests` are the server's own counts.
     fn metrics(&self, format: MetricsFormat, requests: RequestCounts) -> String;
     /// The open TCP connections of the proxy: those of one service, or all. The result is dropped
@@ -90,9 +95,12 @@ pub struct Sources {
     pub names: HostNames,
 }
 
-/// The result of setting an override: all overrides of the same backend, node or VIP after the
-/// change.
-pub type OverrideResult = Result<OverrideList, OverrideRefused>;
+/// How long a command waits until the running nodes have confirmed its override. With the default
+/// times, a node that has just lost its power counts as dead before that.
+pub const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The result of setting an override.
+pub type OverrideResult = Result<OverrideReply, OverrideRefused>;
 
 /// The result of a reload. After an error, the node keeps its old configuration.
 pub type ReloadResult = Result<Reloaded, ErrorReport>;
@@ -109,23 +117,26 @@ pub struct AdoptRequest {
 /// The result of `chinthe adopt`: a sentence for the operator, or why the VIP stays where it is.
 pub type AdoptResult = Result<String, ErrorReport>;
 
-/// Why a valid request for an override was refused.
+/// Why a valid request for an override has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OverrideRefused {
     /// There is no such service, backend, node or VIP. The text names it.
     #[error("{0}")]
     UnknownTarget(String),
-    /// The cluster stores no more overrides. If a state and a weight were requested, the state may
-    /// be set.
+    /// The cluster takes no more overrides of backends.
     #[error(
         "the cluster has the maximum number of overrides, {}; end one, for example with `chinthe ready`, or make the change in the configuration file",
         chinthe_core::MAX_OVERRIDES
     )]
     TooMany,
-    /// The node may not be switched off, or would not be the best holder of the VIP.
+    /// The override is set, but these running nodes have not confirmed it.
+    #[error("the override is set, but `{}` has not confirmed it, and may go on without it", .0.join("`, `"))]
+    Unconfirmed(Vec<String>),
+    /// The node may not be switched off or would not be the best holder of the VIP, or a timed
+    /// override would end one that has no end.
     #[error("{reason}")]
     Harmful {
-        /// Which VIP the command would harm, and why.
+        /// What the command would harm, and why.
         reason: String,
         /// Another node is starting, so the same request may succeed in a moment.
         may_pass: bool,
@@ -159,7 +170,6 @@ pub struct Reloaded {
     /// A short description of each change.
     pub changed: Vec<String>,
     /// The other nodes that have reloaded, each with the digest of its configuration.
-    #[serde(default)]
     pub others: BTreeMap<String, String>,
     /// The other nodes that a reload of the cluster has left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -51,9 +51,20 @@ struct LastEvent {
 pub(super) struct EventStore {
     pub(super) entries: VecDeque<Entry>,
     last_id: u64,
+    /// The id of the last event that was read from the disk.
+    last_loaded_id: u64,
     runs: BTreeMap<u64, LastEvent>,
     /// How many entries have each name.
     counts: BTreeMap<String, usize>,
+    /// How often the times of all events were shifted.
+    pub(super) shifts: u64,
+}
+
+/// How far a reader has got in the lines of the events.
+#[derive(Debug, Clone, Copy)]
+pub struct LogPosition {
+    pub(super) last_id: u64,
+    pub(super) shifts: u64,
 }
 
 impl EventStore {
@@ -97,18 +108,45 @@ impl EventStore {
         runs.map(|(run, last)| (*run, last.sequence)).collect()
     }
 
-    /// Adds `step` to the time of all events.
+    /// The events with an id above `id` as lines of JSON, and the position after them.
+    pub(super) fn lines_after(&self, id: u64) -> (String, LogPosition) {
+        let first = self.entries.partition_point(|entry| entry.id <= id);
+        let entries = self.entries.range(first..);
+        let position = LogPosition {
+            last_id: self.last_id,
+            shifts: self.shifts,
+        };
+        (
+            entries.flat_map(|entry| [&*entry.json, "\n"]).collect(),
+            position,
+        )
+    }
+
+    /// Adds the events from the disk to an empty store.
+    pub(super) fn load(&mut self, records: Vec<Record>) {
+        for record in records {
+            self.add(record);
+        }
+        self.last_loaded_id = self.last_id;
+    }
+
+    /// Adds `step` to the time of all events, except those from the disk. A clock is usually set soon
+    /// after a boot, and was right before it.
     pub(super) fn shift(&mut self, step: SignedDuration) {
-        let shifted = |at: Timestamp| at.checked_add(step).unwrap_or(at);
-        for entry in &mut self.entries {
-            entry.at = shifted(entry.at);
+        self.shifts += 1;
+        for entry in self
+            .entries
+            .iter_mut()
+            .filter(|entry| entry.id > self.last_loaded_id)
+        {
+            entry.at = entry.at.checked_add(step).unwrap_or(entry.at);
             if let Some(mut record) = entry.record() {
                 record.at = entry.at;
                 entry.json = record.json().into();
             }
-        }
-        for last in self.runs.values_mut() {
-            last.at = shifted(last.at);
+            if let Some(last) = self.runs.get_mut(&entry.run) {
+                last.at = entry.at;
+            }
         }
     }
 
@@ -181,6 +219,17 @@ mod tests {
             .map(|entry| entry.id)
             .collect::<Vec<_>>();
         assert_eq!(ids, [100, 101, 102, 200]);
+    }
+
+    #[test]
+    fn a_step_of_the_clock_moves_only_the_events_since_the_start() {
+        let mut store = EventStore::default();
+        store.load(vec![event("node.stopping", 1, 1, 5000)]);
+        store.add(event("node.started", 2, 1, 100));
+        store.shift(SignedDuration::from_micros(6000));
+        store.add(event("node.ready", 2, 2, 6050));
+        let times = store.entries.iter().map(|entry| entry.at.as_microsecond());
+        assert!(times.eq([5000, 6100, 6100]));
     }
 
     #[test]

@@ -20,7 +20,8 @@ use serde_json::{Map, Value};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
-use super::event_store::{Entry, EventStore, VersionVector};
+use super::event_store::{Entry, EventStore, LogPosition, VersionVector};
+use super::reader::Reader;
 use crate::status::Member;
 use crate::telemetry::Record;
 
@@ -45,9 +46,7 @@ pub struct StoredEvent {
 pub struct EventList {
     /// The node that has answered. The times of all events are on its clock.
     pub node: String,
-    /// The members of the cluster, and former ones that still have events. Version 0.6.0 has no such
-    /// field, and only the events of `node`.
-    #[serde(default)]
+    /// The members of the cluster, and former ones that still have events.
     pub nodes: Vec<String>,
     /// How many events the node lost since its start because they came too fast.
     pub dropped: u64,
@@ -73,7 +72,12 @@ impl EventLog {
         self.0.send_if_modified(|store| store.add(record));
     }
 
-    /// Adds `step` to the time of all events, after a step of this node's wall clock.
+    /// Adds the events from the disk to the empty log of a starting node.
+    pub fn load(&self, records: Vec<Record>) {
+        self.0.send_modify(|store| store.load(records));
+    }
+
+    /// Adds `step` to the time of the events since the start, after a step of this node's wall clock.
     pub fn shift(&self, step: SignedDuration) {
         self.0.send_modify(|store| store.shift(step));
     }
@@ -114,11 +118,21 @@ impl EventLog {
         found.filter_map(Entry::record).collect()
     }
 
-    /// The events as one line of JSON each, for the new daemon of an upgrade.
-    pub fn save(&self) -> String {
+    /// The events as one line of JSON each, and the position after them.
+    pub fn lines(&self) -> (String, LogPosition) {
+        self.0.borrow().lines_after(0)
+    }
+
+    /// The lines that follow `position`, and the position after them. `None` if the earlier lines have
+    /// changed, because the clock was set.
+    pub fn lines_after(&self, position: LogPosition) -> Option<(String, LogPosition)> {
         let store = self.0.borrow();
-        let lines = store.entries.iter().flat_map(|entry| [&*entry.json, "\n"]);
-        lines.collect()
+        (store.shifts == position.shifts).then(|| store.lines_after(position.last_id))
+    }
+
+    /// Reports each later change of the log.
+    pub fn changes(&self) -> LogChanges {
+        LogChanges(self.0.subscribe())
     }
 
     /// The stored events with an id above `id`, each with its id, in the order of their arrival.
@@ -158,14 +172,29 @@ impl EventLog {
     pub(super) fn subscribe(
         &self,
         after: u64,
+        reader: Reader,
         subscribers: &Arc<Semaphore>,
     ) -> Option<Subscription> {
         let permit = Arc::clone(subscribers).try_acquire_owned().ok()?;
         Some(Subscription {
             log: self.clone(),
             last_id: after,
+            reader,
             _permit: permit,
         })
+    }
+}
+
+/// The changes of an [`EventLog`].
+#[derive(Debug)]
+pub struct LogChanges(watch::Receiver<EventStore>);
+
+impl LogChanges {
+    /// Waits until the log has changed since the last call.
+    pub async fn next(&mut self) {
+        if self.0.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
     }
 }
 
@@ -174,6 +203,7 @@ impl EventLog {
 pub(super) struct Subscription {
     log: EventLog,
     last_id: u64,
+    reader: Reader,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -223,7 +253,7 @@ impl Subscription {
         let mut text = String::new();
         for (id, record) in self.log.after(self.last_id) {
             self.last_id = id;
-            let json = serde_json::to_string(&StoredEvent::new(id, &record))
+            let json = serde_json::to_string(&StoredEvent::new(id, &self.reader.event(record)))
                 .expect("text and numbers can be written as JSON");
             write!(text, "id: {id}\ndata: {json}\n\n").expect("writing to a String cannot fail");
         }
@@ -239,7 +269,7 @@ mod tests {
     fn the_number_of_subscribers_is_limited_until_one_leaves() {
         let log = EventLog::default();
         let subscribers = Arc::new(Semaphore::new(MAX_SUBSCRIBERS));
-        let subscribe = || log.subscribe(0, &subscribers);
+        let subscribe = || log.subscribe(0, Reader::Other, &subscribers);
         let mut all: Vec<_> = (0..MAX_SUBSCRIBERS)
             .map(|_| subscribe().expect("a free place"))
             .collect();

@@ -9,6 +9,7 @@ use hyper::{Request, StatusCode, header};
 use super::context::{Client, Context};
 use super::events::{EventList, StoredEvent};
 use super::http::{Reply, header_items, is_media_type, json, parameter, problem, streamed};
+use super::reader::Reader;
 
 const EVENT_STREAM: &str = "text/event-stream";
 /// The header in which a reconnecting browser sends the id of the last event that it received.
@@ -25,7 +26,7 @@ pub(super) fn wants_stream<B>(request: &Request<B>) -> bool {
 
 /// Replies with all stored events in the order of time, or with `after=ID` only those that have
 /// arrived later.
-pub(super) fn list(query: &str, context: &Context) -> Reply {
+pub(super) fn list(query: &str, reader: Reader, context: &Context) -> Reply {
     let Ok(after) = after_parameter(query) else {
         return invalid_id();
     };
@@ -37,15 +38,20 @@ pub(super) fn list(query: &str, context: &Context) -> Reply {
         node: status.node,
         dropped: context.daemon.dropped_events(),
         events: events
-            .iter()
-            .map(|(id, record)| StoredEvent::new(*id, record))
+            .into_iter()
+            .map(|(id, record)| StoredEvent::new(id, &reader.event(record)))
             .collect(),
     })
 }
 
 /// Replies with a stream of server-sent events: the stored ones and then each new one, in the
 /// order of their arrival.
-pub(super) fn stream<B>(request: &Request<B>, client: &Client, context: &Context) -> Reply {
+pub(super) fn stream<B>(
+    request: &Request<B>,
+    reader: Reader,
+    client: &Client,
+    context: &Context,
+) -> Reply {
     let after = match request.headers().get(LAST_EVENT_ID) {
         Some(id) => id.to_str().ok().and_then(|id| id.parse().ok()),
         None => after_parameter(request.uri().query().unwrap_or_default()).ok(),
@@ -53,7 +59,7 @@ pub(super) fn stream<B>(request: &Request<B>, client: &Client, context: &Context
     let Some(after) = after else {
         return invalid_id();
     };
-    let Some(subscription) = context.events.subscribe(after, &client.subscribers) else {
+    let Some(subscription) = context.events.subscribe(after, reader, &client.subscribers) else {
         let detail =
             "too many clients follow the events: ask for the list, without `text/event-stream`";
         return problem(StatusCode::SERVICE_UNAVAILABLE, detail);

@@ -65,18 +65,14 @@ pub(super) fn closing(reply: Reply) -> Reply {
     with_header(reply, header::CONNECTION, "close")
 }
 
-/// The detail of a received problem document, without control characters other than line ends.
+/// The detail of a received problem document, shortened.
 pub(super) fn problem_detail(body: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
     struct Problem {
         detail: String,
     }
     let problem: Problem = serde_json::from_slice(body).ok()?;
-    let printable = problem
-        .detail
-        .chars()
-        .map(|c| if c.is_control() && c != '\n' { '?' } else { c });
-    Some(printable.take(MAX_DETAIL).collect())
+    Some(problem.detail.chars().take(MAX_DETAIL).collect())
 }
 
 /// The decoded value of the first parameter with this name. A name without `=` has an empty value.

@@ -18,30 +18,34 @@ mod events;
 mod events_api;
 mod host_names;
 mod http;
+mod local_node;
 mod monitoring_api;
 mod operator_api;
 mod overrides;
 mod page;
+mod reader;
 mod routes;
 mod server;
 mod tls;
 
+pub use self::local_node::{DEFAULT_SOCKET, local_target};
 pub use access::{Token, read_token};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
-    ClientError, ServerAddress, adopt, fetch_baseline, fetch_connections, fetch_events,
-    fetch_status, follow_events, forget, reload, report_refusal, set_override, upgrade,
+    AdminServer, ClientError, ServerAddress, adopt, fetch_baseline, fetch_connections,
+    fetch_events, fetch_status, follow_events, forget, reload, report_refusal, set_override,
+    upgrade,
 };
 pub use daemon::{
-    AdoptRequest, AdoptResult, Daemon, OverrideRefused, OverrideResult, ReloadResult, ReloadScope,
-    Reloaded, RequestCounts, Sources,
+    AdoptRequest, AdoptResult, CONFIRMATION_TIMEOUT, Daemon, OverrideRefused, OverrideResult,
+    ReloadResult, ReloadScope, Reloaded, RequestCounts, Sources,
 };
-pub use event_store::VersionVector;
-pub use events::{EventList, EventLog, StoredEvent};
+pub use event_store::{LogPosition, VersionVector};
+pub use events::{EventList, EventLog, LogChanges, StoredEvent};
 pub use host_names::HostNames;
 pub use overrides::{
-    OverrideEntry, OverrideList, OverrideRequest, OverrideSetting, parse_backend, parse_node,
-    parse_override_duration, parse_vip, target_text,
+    MAX_REASON, OverrideEntry, OverrideList, OverrideReply, OverrideRequest, OverrideSetting,
+    parse_backend, parse_node, parse_override_duration, parse_reason, parse_vip, target_text,
 };
 pub use server::{Listeners, NodeListener, serve};
 pub use tls::Certificate;

@@ -8,7 +8,7 @@ use hyper::{Request, StatusCode, header};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::daemon::{AdoptRequest, Daemon, OverrideRefused, ReloadResult};
+use super::daemon::{AdoptRequest, CONFIRMATION_TIMEOUT, Daemon, OverrideRefused, ReloadResult};
 use super::http::{JSON, Reply, closing, is_media_type, json, parameter, problem};
 use super::overrides::OverrideRequest;
 use chinthe_config::is_name;
@@ -16,9 +16,12 @@ use chinthe_config::is_name;
 /// The largest request body, in bytes. A valid request for an override has about 200.
 const MAX_BODY: usize = 4 << 10;
 
-/// How long the server waits for the control loop to set an override. That normally takes
-/// milliseconds.
-const OVERRIDE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the server waits for a reply of the control loop. That normally takes milliseconds.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for an override, whose reply waits for the other nodes.
+const OVERRIDE_TIMEOUT: Duration = CONFIRMATION_TIMEOUT.saturating_add(REPLY_TIMEOUT);
+/// The longest time until the server replies to a request for an override.
+pub(super) const LONGEST_OVERRIDE: Duration = START_TIMEOUT.saturating_add(OVERRIDE_TIMEOUT);
 /// How long the drain of a node waits for another one that is starting, and how often it tries.
 const START_TIMEOUT: Duration = Duration::from_secs(25);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -81,7 +84,12 @@ pub(super) async fn set_override(
             problem(StatusCode::NOT_FOUND, &detail)
         }
         Some(Err(refused @ OverrideRefused::TooMany)) => unavailable(&refused.to_string()),
-        None => unavailable("the node is too busy for this change: try again"),
+        Some(Err(failed @ OverrideRefused::Unconfirmed(_))) => {
+            problem(StatusCode::GATEWAY_TIMEOUT, &failed.to_string())
+        }
+        None => unavailable(
+            "the node is too busy or is stopping, so the override may be set or not: try again",
+        ),
     }
 }
 
@@ -123,7 +131,7 @@ pub(super) async fn forget(
         let detail = "this request needs the name of a node in `node`, and no body";
         return closing(problem(StatusCode::BAD_REQUEST, detail));
     }
-    match result_within(OVERRIDE_TIMEOUT, daemon.forget(node.clone(), operator)).await {
+    match result_within(REPLY_TIMEOUT, daemon.forget(node.clone(), operator)).await {
         Some(Ok(())) => json(&format!("`{node}` no longer belongs to the cluster")),
         Some(Err(report)) => problem(StatusCode::UNPROCESSABLE_ENTITY, &report.to_string()),
         None => unavailable("the node did not answer in time"),
@@ -147,7 +155,7 @@ pub(super) async fn reload(
 }
 
 pub(super) async fn baseline(daemon: &dyn Daemon) -> Reply {
-    match result_within(OVERRIDE_TIMEOUT, daemon.baseline()).await {
+    match result_within(REPLY_TIMEOUT, daemon.baseline()).await {
         Some(baseline) => json(&baseline),
         None => unavailable("the node did not answer in time"),
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use chinthe_config::{duration_text, is_name, parse_duration};
+use chinthe_config::{Failure, duration_text, is_control, is_name, parse_duration};
 use chinthe_core::{AdminState, OverrideTarget, OverrideValue};
 use chinthe_wire::member_id;
 
@@ -18,6 +18,9 @@ const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// The highest weight of a backend, as in the configuration.
 const MAX_WEIGHT: u16 = 256;
+
+/// The longest reason of an override, in bytes of UTF-8. Each node has the reasons of all overrides.
+pub const MAX_REASON: usize = 200;
 
 /// Stands for all services in place of a service's name.
 const ALL_SERVICES: &str = "*";
@@ -31,8 +34,11 @@ pub struct OverrideRequest {
     pub settings: Vec<OverrideSetting>,
     /// How long the override lasts. Without a duration it lasts until the next one replaces it.
     pub duration: Option<Duration>,
-    /// Drain a node even if a VIP would not be served without it.
+    /// Drain a node even if a VIP would not be served without it, and replace an override without an
+    /// end by a timed one.
     pub force: bool,
+    /// Why the operator sets the override.
+    pub reason: Option<String>,
 }
 
 /// One overridden setting. In JSON it is a field with the variant's name.
@@ -52,8 +58,19 @@ pub enum OverrideSetting {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverrideList {
     /// The overrides, at most one for each setting of a target.
-    #[serde(rename = "overrides", alias = "words")]
+    #[serde(rename = "overrides")]
     pub entries: Vec<OverrideEntry>,
+}
+
+/// The reply to a request for an override.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverrideReply {
+    /// The overrides of the same backend, node or VIP after the change.
+    #[serde(flatten)]
+    pub overrides: OverrideList,
+    /// Where the override may be missing, although it applies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<Failure>,
 }
 
 /// One override in force.
@@ -74,6 +91,12 @@ pub struct OverrideEntry {
     pub expires: Option<Timestamp>,
     /// The node that received the request.
     pub by: String,
+    /// The operator, such as `alice (user 0 over the socket)`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub author: Option<String>,
+    /// Why the operator has set the override.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 impl OverrideRequest {
@@ -91,6 +114,9 @@ impl OverrideRequest {
         let request = Self {
             target: json.target,
             force: json.force,
+            reason: (json.reason.as_deref().map(parse_reason).transpose())
+                .map_err(|error| format!("`reason`: {error}"))?
+                .filter(|reason| !reason.is_empty()),
             settings: [state, weight, holder].into_iter().flatten().collect(),
             duration: duration.map_err(|error| format!("`for`: {error}"))?,
         };
@@ -137,6 +163,7 @@ impl OverrideRequest {
             holder: None,
             duration: self.duration.map(duration_text),
             force: self.force,
+            reason: self.reason.clone(),
         };
         for setting in &self.settings {
             match setting {
@@ -152,6 +179,21 @@ impl OverrideRequest {
 /// Reads the duration of an override, such as `30m`.
 pub fn parse_override_duration(text: &str) -> Result<Duration, String> {
     parse_duration(text, MIN_DURATION, MAX_DURATION)
+}
+
+/// Reads the reason of an override: one short line.
+pub fn parse_reason(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    if text.len() > MAX_REASON {
+        Err(format!(
+            "it has {} bytes, and the limit is {MAX_REASON}",
+            text.len()
+        ))
+    } else if text.contains(is_control) {
+        Err("it has a line break or another control character".into())
+    } else {
+        Ok(text.to_owned())
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -184,6 +226,8 @@ struct RequestJson {
     duration: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     force: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
 }
 
 /// Deserializes a field that is present as `Some`, even if it is `null`. Serde's default would not
@@ -192,8 +236,21 @@ fn some<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Optio
     T::deserialize(from).map(Some)
 }
 
-/// Reads `SERVICE/BACKEND`, or `*/BACKEND` for the backends of this name in all services.
+/// Reads `SERVICE/BACKEND`, or `*/BACKEND` for the backends of this name in all services, or
+/// `SERVICE/BACKEND/ADDRESS`.
 pub fn parse_backend(text: &str) -> Result<OverrideTarget, String> {
+    if let [service, backend, address] = text.split('/').collect::<Vec<_>>()[..] {
+        return match address.parse() {
+            Ok(address) if is_name(service) && is_name(backend) => Ok(OverrideTarget::Address {
+                service: service.into(),
+                backend: backend.into(),
+                address,
+            }),
+            _ => Err(format!(
+                "`{text}` is not `SERVICE/BACKEND/ADDRESS`, such as `myweb/pool/192.0.2.11:80`"
+            )),
+        };
+    }
     match text.split_once('/') {
         Some((ALL_SERVICES, backend)) if is_name(backend) => Ok(OverrideTarget::Everywhere {
             backend: backend.into(),
@@ -242,9 +299,9 @@ fn serialize_target<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     let json = match target {
-        OverrideTarget::Backend { .. } | OverrideTarget::Everywhere { .. } => {
-            TargetJson::Backend(target_text(target))
-        }
+        OverrideTarget::Backend { .. }
+        | OverrideTarget::Everywhere { .. }
+        | OverrideTarget::Address { .. } => TargetJson::Backend(target_text(target)),
         OverrideTarget::Node { node } => TargetJson::Node(node.clone()),
         OverrideTarget::Vip { vip } => TargetJson::Vip(vip.clone()),
     };
@@ -267,6 +324,11 @@ pub fn target_text(target: &OverrideTarget) -> String {
     match target {
         OverrideTarget::Backend { service, backend } => format!("{service}/{backend}"),
         OverrideTarget::Everywhere { backend } => format!("{ALL_SERVICES}/{backend}"),
+        OverrideTarget::Address {
+            service,
+            backend,
+            address,
+        } => format!("{service}/{backend}/{address}"),
         OverrideTarget::Node { node } => format!("node {node}"),
         OverrideTarget::Vip { vip } => vip.clone(),
     }
@@ -307,6 +369,21 @@ mod tests {
 
     fn parse(text: &str) -> Result<OverrideRequest, String> {
         OverrideRequest::parse(text.as_bytes())
+    }
+
+    #[test]
+    fn a_reason_is_one_line_of_at_most_200_bytes() {
+        let reason = |text: &str| {
+            let body =
+                serde_json::json!({"target": {"node": "ha1"}, "state": "drain", "reason": text});
+            parse(&body.to_string()).map(|request| request.reason)
+        };
+        assert_eq!(reason(" <b>Größe</b> "), Ok(Some("<b>Größe</b>".into())));
+        assert_eq!(reason(""), Ok(None));
+        assert!(reason(&"é".repeat(100)).is_ok());
+        for text in [&format!("a{}", "é".repeat(100)), "a\nb", "a\u{1b}[2J"] {
+            assert!(reason(text).is_err_and(|error| error.starts_with("`reason`: ")));
+        }
     }
 
     #[test]
@@ -357,6 +434,7 @@ mod tests {
         for (text, (target, settings, seconds)) in cases {
             let request = OverrideRequest {
                 force: false,
+                reason: None,
                 target,
                 settings,
                 duration: seconds.map(Duration::from_secs),
@@ -459,6 +537,8 @@ mod tests {
             since,
             expires,
             by: "ha1".into(),
+            author: None,
+            reason: None,
         };
         let list = OverrideList {
             entries: vec![

@@ -18,6 +18,7 @@ use self::tables::or_dash;
 use super::context::Context;
 use super::http::{Reply, reply, with_header};
 use super::overrides::OverrideList;
+use super::reader::Reader;
 use crate::status::text::vip_state_text;
 use crate::status::{MemberState, ProblemText, Serving, Status};
 use crate::telemetry::timeline::{self, Line};
@@ -39,9 +40,10 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'";
 
-pub(super) fn page(context: &Context, may_write: bool) -> Reply {
-    let status = context.daemon.status();
+pub(super) fn page(context: &Context, reader: Reader, may_write: bool) -> Reply {
+    let status = reader.status(context.daemon.status());
     let (last_event, records) = context.events.latest(MERGED_EVENTS);
+    let records = records.into_iter().map(|record| reader.event(record));
     let mut events = timeline::lines(records, &context.events.nodes(&status.members));
     events.reverse();
     events.truncate(EVENTS);
@@ -49,6 +51,7 @@ pub(super) fn page(context: &Context, may_write: bool) -> Reply {
         status: &status,
         overrides: &context.daemon.overrides(),
         has_token: may_write && context.token.is_some(),
+        is_operator: matches!(reader, Reader::Operator),
         events: &events,
         last_event,
         now: Timestamp::now(),
@@ -83,6 +86,8 @@ struct Page<'a> {
     overrides: &'a OverrideList,
     /// Whether this node accepts changes from the page.
     has_token: bool,
+    /// Whether the request had an operator's rights. The script tries a token in this way.
+    is_operator: bool,
     /// The events to show, the latest first.
     events: &'a [Line],
     /// The id of the latest event, from which the script follows the stream.
@@ -105,18 +110,21 @@ fn document(page: &Page<'_>) -> Markup {
                 script src=(SCRIPT) defer {}
                 noscript { meta http-equiv="refresh" content="5"; }
             }
-            body {
+            body data-operator[page.is_operator] {
                 header {
                     img src=(ICON) alt="" width="36" height="36";
                     div {
                         h1 { (status.cluster) }
-                        p { "seen from " strong { (status.node) } }
+                        p #seen { "seen from " strong { (status.node) } }
                     }
-                    p #stale role="alert" hidden {}
+                    (controls::forms(page.has_token))
                 }
-                main data-last-event=(page.last_event) {
+                p #stale role="alert" hidden {}
+                main data-last-event=(page.last_event) data-running=(running_nodes(status)) {
                     (problems(status))
                     (tables::vips(status, page.overrides, page.now))
+                    (controls::pending(status, page.overrides))
+                    (tables::overrides(status))
                     (tables::nodes(status))
                     @for service in &status.services { (tables::service(service, status, page.now)) }
                     div.pair {
@@ -124,7 +132,7 @@ fn document(page: &Page<'_>) -> Markup {
                         (events(page.events))
                     }
                 }
-                (controls::section(page.has_token))
+                (controls::dialog())
                 footer {
                     p {
                         "For programs: "
@@ -135,6 +143,19 @@ fn document(page: &Page<'_>) -> Markup {
             }
         }
     }
+}
+
+/// The nodes whose connections are in the totals.
+fn running_nodes(status: &Status) -> String {
+    let is_running = |state| matches!(state, MemberState::Alive | MemberState::Suspect);
+    let running = status
+        .members
+        .iter()
+        .filter(|member| is_running(member.state));
+    running
+        .map(|member| &*member.name)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// The text of the browser's tab: the holder of each VIP, with a `!` in front if there is a
@@ -265,8 +286,8 @@ fn event(line: &Line) -> Markup {
     let timestamp = format!("{:.6}", record.at);
     let (run, sequence) = record.position().unwrap_or_default();
     html! {
-        li.info[record.level == Level::INFO].warn[record.level == Level::WARN].error[record.level == Level::ERROR] {
-            details id=(format!("event-{run}-{sequence}")) {
+        li.info[record.level == Level::INFO].warn[record.level == Level::WARN].error[record.level == Level::ERROR] id=(format!("event-{run}-{sequence}")) {
+            details id=(format!("fields-{run}-{sequence}")) {
                 summary {
                     time datetime=(timestamp) title=(timestamp) { (record.at.strftime("%T")) } " "
                     span.nodes { (line.nodes()) } " " (with_names(&line.sentence()))

@@ -5,10 +5,11 @@ use hyper::{Method, Request, StatusCode, header};
 use tracing::Instrument;
 use tracing::field::Empty;
 
-use super::access::{Transport, authorize};
+use super::access::{Rights, Transport, authorize};
 use super::context::{Client, Context};
 use super::daemon::ReloadScope;
 use super::http::{Reply, closing, json, parameter, problem, with_header};
+use super::reader::Reader;
 use super::{events_api, monitoring_api, operator_api, page};
 use chinthe_config::Access;
 
@@ -72,16 +73,12 @@ pub(super) async fn answer(
         Method::GET | Method::HEAD => Access::Read,
         _ => Access::Write,
     };
-    let refusal = match client.transport {
-        _ if client.access < needed => Some(closing(problem(
-            StatusCode::FORBIDDEN,
-            "`admin.node_access` doesn't allow this request on this port",
-        ))),
+    let refusal = refuse(&request, needed, client, context).or_else(|| match client.transport {
         Transport::Tcp(_) if !is_monitoring => context.names.refuse(&request),
         // Only plain TCP needs the check of `Host` against DNS rebinding. With TLS, the browser
         // compares the name with the certificate.
         Transport::Tcp(_) | Transport::Tls(_) | Transport::Socket(_) => None,
-    };
+    });
     let reply = match refusal {
         Some(refusal) => refusal,
         None => answer_path(path, request, client, context).await,
@@ -89,6 +86,30 @@ pub(super) async fn answer(
     context.requests.count(path, reply.status());
     let reply = with_header(reply, header::CACHE_CONTROL, "no-store");
     with_header(reply, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
+}
+
+/// The reply if the listener doesn't accept requests of the level `needed` from this client.
+fn refuse(
+    request: &Request<Incoming>,
+    needed: Access,
+    client: &Client,
+    context: &Context,
+) -> Option<Reply> {
+    let detail = match client.rights {
+        Rights::UpTo(access) if needed <= access => return None,
+        Rights::UpTo(_) => "`admin.node_access` doesn't allow this request on this port",
+        Rights::TokenOrNodeAccess if needed <= context.daemon.node_access() => return None,
+        Rights::TokenOrNodeAccess
+            if needed == Access::Write || request.headers().contains_key(header::AUTHORIZATION) =>
+        {
+            let denied = authorize(request, client.transport, context.token.as_ref()).err()?;
+            return Some(closing(*denied));
+        }
+        Rights::TokenOrNodeAccess => {
+            "other machines need the token for this request, or `node_access = \"read\"` in `[admin]`"
+        }
+    };
+    Some(closing(problem(StatusCode::FORBIDDEN, detail)))
 }
 
 async fn answer_path(
@@ -168,7 +189,8 @@ async fn change(
         FORGET => operator_api::forget(&request, operator, daemon).await,
         REFUSAL => {
             let error = parameter(request.uri().query().unwrap_or_default(), "error");
-            daemon.record_refusal(error.unwrap_or_default().replace(char::is_control, " "));
+            let error = error.unwrap_or_default().replace('\n', " ");
+            daemon.record_refusal(chinthe_config::printable(&error));
             closing(json(&()))
         }
         RELOAD => {
@@ -200,19 +222,27 @@ fn read(path: &str, request: &Request<Incoming>, client: &Client, context: &Cont
         ));
     }
     let query = request.uri().query().unwrap_or_default();
+    let reader = match authorize(request, client.transport, context.token.as_ref()) {
+        Ok(_) => Reader::Operator,
+        Err(_) => Reader::Other,
+    };
+    let may_write = matches!(
+        client.rights,
+        Rights::UpTo(Access::Write) | Rights::TokenOrNodeAccess
+    );
     match path {
-        "/" => page::page(context, client.access == Access::Write),
+        "/" => page::page(context, reader, may_write),
         "/livez" => monitoring_api::livez(context),
         "/readyz" => monitoring_api::readyz(query, context),
         "/active" => monitoring_api::active(query, context),
         "/metrics" => monitoring_api::metrics(request.headers(), context),
-        "/api/v1/status" => json(&context.daemon.status()),
+        "/api/v1/status" => json(&reader.status(context.daemon.status())),
         "/api/v1/prometheus/targets" => monitoring_api::scrape_targets(context),
         // A reply to `HEAD` has no body, so it needs no subscription.
         EVENTS if request.method() == Method::GET && events_api::wants_stream(request) => {
-            events_api::stream(request, client, context)
+            events_api::stream(request, reader, client, context)
         }
-        EVENTS => events_api::list(query, context),
+        EVENTS => events_api::list(query, reader, context),
         ADMINISTRATION => json(&context.daemon.overrides()),
         _ => page::file(path).unwrap_or_else(not_found),
     }

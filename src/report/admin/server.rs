@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::access::Transport;
+use super::access::{Rights, Transport};
 use super::bind::{SocketListener, bind_tcp};
 use super::context::{Client, Context, RequestCounter};
 use super::daemon::Sources;
@@ -69,7 +69,7 @@ impl NodeListener {
         Some(Self {
             address,
             socket: Arc::default(),
-            access: configured.access,
+            access: admin.node_access,
             certificate,
         })
     }
@@ -136,14 +136,12 @@ async fn serve_with_limits(
         let Some(tcp) = tcp else {
             return pending().await;
         };
-        accept(
-            async || accept_tcp(&tcp, limits).await,
-            Access::Write,
-            || None,
-            &context,
-            limits,
-        )
-        .await
+        let next = async || {
+            let (stream, from) = accept_tcp(&tcp, limits).await?;
+            let rights = Rights::at_listen(from.ip(), stream.local_addr()?.ip());
+            Ok((stream, Transport::Tcp(from), rights))
+        };
+        accept(next, || None, &context, limits).await
     };
     let serve_socket = async {
         let Some(socket) = socket else {
@@ -156,9 +154,9 @@ async fn serve_with_limits(
             // accepts clients may repeat the call, because a new one can still fail to start.
             let _ = SockRef::from(&socket).listen(super::bind::BACKLOG);
             let uid = stream.peer_cred().ok().map(|peer| peer.uid());
-            Ok((stream, Transport::Socket(uid)))
+            Ok((stream, Transport::Socket(uid), Rights::UpTo(Access::Write)))
         };
-        accept(next, Access::Write, || None, &context, limits).await
+        accept(next, || None, &context, limits).await
     };
     // A `LocalSet` is needed because the connections' tasks share values that are not `Send`.
     LocalSet::new()
@@ -206,14 +204,11 @@ async fn serve_node(
                 // old certificate, so that no client gets a connection without TLS.
                 renewed.or_else(|| node.certificate.clone())
             };
-            accept(
-                async || accept_tcp(&tcp, limits).await,
-                node.access,
-                certificate,
-                context,
-                limits,
-            )
-            .await
+            let next = async || {
+                let (stream, from) = accept_tcp(&tcp, limits).await?;
+                Ok((stream, Transport::Tcp(from), Rights::UpTo(node.access)))
+            };
+            accept(next, certificate, context, limits).await
         };
         tokio::select! {
             never = serve => return never,
@@ -250,12 +245,12 @@ async fn bind_when_possible(
     }
 }
 
-async fn accept_tcp(listener: &TcpListener, limits: Limits) -> io::Result<(TcpStream, Transport)> {
+async fn accept_tcp(listener: &TcpListener, limits: Limits) -> io::Result<(TcpStream, SocketAddr)> {
     let (stream, from) = listener.accept().await?;
     // Without this timeout, the kernel would keep a reply that the client doesn't read for minutes
     // after the connection was closed.
     SockRef::from(&stream).set_tcp_user_timeout(Some(limits.idle_timeout))?;
-    Ok((stream, Transport::Tcp(from)))
+    Ok((stream, from))
 }
 
 struct Connection {
@@ -265,8 +260,7 @@ struct Connection {
 
 /// Accepts the connections of one listener, and starts a task for each.
 async fn accept<S>(
-    mut next: impl AsyncFnMut() -> io::Result<(S, Transport)>,
-    access: Access,
+    mut next: impl AsyncFnMut() -> io::Result<(S, Transport, Rights)>,
     certificate: impl Fn() -> Option<Certificate>,
     context: &Rc<Context>,
     limits: Limits,
@@ -295,7 +289,7 @@ where
             }
             else => return pending().await,
         };
-        let (stream, transport) = match accepted {
+        let (stream, transport, rights) = match accepted {
             Ok(accepted) => accepted,
             Err(_) if spare_descriptor.take().is_some() => continue,
             Err(error) => {
@@ -323,7 +317,7 @@ where
         };
         let client = Client {
             transport,
-            access,
+            rights,
             subscribers: Arc::clone(&subscribers),
             last_active: Rc::clone(&last_active),
             idle_timeout: limits.idle_timeout,

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,11 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use chinthe_config::{Admin, Failure};
-
-/// The most bytes that are read of a PEM file. The list of all public certificate authorities has
-/// about 200 KiB.
-const MAX_FILE: u64 = 4 << 20;
+use chinthe_config::{Admin, Failure, LARGEST_PEM_FILE, Text};
 
 /// A server's certificate with its key.
 #[derive(Debug, Clone)]
@@ -106,10 +102,10 @@ fn read_pem<T: PemObject>(
     file: io::Result<File>,
     item: &str,
 ) -> Result<Vec<T>, Failure> {
-    let mut bytes = Vec::new();
-    file.and_then(|file| file.take(MAX_FILE).read_to_end(&mut bytes))
+    let content = file
+        .and_then(|file| Text::read(file, LARGEST_PEM_FILE))
         .map_err(|error| unusable(path, error))?;
-    let items = T::pem_slice_iter(&bytes)
+    let items = T::pem_slice_iter(content.text.as_bytes())
         .collect::<Result<Vec<T>, _>>()
         .ok()
         .filter(|items| !items.is_empty());

@@ -147,7 +147,7 @@ impl<'a> ClosedPort<'a> {
                         && address.port() == self.port
                         && is_closed(*error)
                 }
-                PathFault::NoListener { address, .. } => {
+                PathFault::NoListener { address, .. } | PathFault::Unanswered { address, .. } => {
                     is_from_node && address.port() == self.port
                 }
                 PathFault::Firewall { .. } => is_from_node,

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::phrases::duration_text;
-use super::text::{Table, bytes_text};
+use super::table::Table;
+use super::text::bytes_text;
 
 /// The document of `/api/v1/connections`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -17,10 +18,8 @@ pub struct ProxyConnections {
     pub truncated: bool,
     /// The number of this node's UDP sessions and kernel-forwarded connections. They are not
     /// listed.
-    #[serde(default)]
     pub not_relayed: u64,
     /// The number of open connections on the other nodes.
-    #[serde(default)]
     pub elsewhere: u64,
 }
 

@@ -3,7 +3,8 @@
 use std::fmt::Write as _;
 
 use super::model::{Candidate, Explanation, Member, Reach, Vip};
-use super::text::{Table, clean};
+use super::table::Table;
+use chinthe_config::printable;
 
 /// The table of `chinthe explain`: each node's role for the VIP, its faults, its priority and the reason.
 /// `members` that aren't configured for the VIP come last.
@@ -55,12 +56,12 @@ pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
         writeln!(
             text,
             "\nThere is no spare node: {}.",
-            clean(&missing.text())
+            printable(&missing.text())
         )
         .expect("a String takes all");
     }
     if let Some(results) = vip.path_text() {
-        writeln!(text, "\nThe path check {}.", clean(&results)).expect("a String takes all");
+        writeln!(text, "\nThe path check {}.", printable(&results)).expect("a String takes all");
     }
     text
 }
@@ -84,7 +85,7 @@ fn priority(candidate: &Candidate) -> String {
     for contribution in contributions {
         let sign = if contribution.points < 0 { '-' } else { '+' };
         let points = contribution.points.unsigned_abs();
-        let name = clean(&contribution.name);
+        let name = printable(&contribution.name);
         let part = match contribution.reach {
             Some(Reach { reached, total }) => format!(": reaches {reached} of {total} backends"),
             None => String::new(),

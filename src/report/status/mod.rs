@@ -7,39 +7,53 @@
 //!              └─> Summary ───> /livez, /readyz, /active, the status line of systemd
 //! ```
 //!
-//! The node builds a [`Status`] for each request, from a snapshot of the driver's state and from the
+//! [`observe`](crate::observe) builds a [`Status`] for each request, from a [`Snapshot`] and from the
 //! proxy's counters. The JSON has all of it. Readers ignore fields that they do not know, so that
 //! nodes of different versions work together.
 
+mod candidates;
 mod causes;
 mod connections;
 pub mod explanation;
+pub mod goal;
+mod incidents;
 mod model;
+mod node_names;
 mod outage;
 mod phrases;
 mod problem_details;
 mod problem_text;
 mod problems;
+mod snapshot;
+mod spares;
 mod subject;
+mod systemd_line;
+mod table;
 pub mod text;
+mod traffic;
 mod verdict;
-mod wording;
 
 pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 
+pub(crate) use self::candidates::candidates;
+pub use self::candidates::describe_faults;
 pub use self::causes::group_by_cause;
 pub use self::connections::{Connection, ProxyConnections};
+pub use self::incidents::Incidents;
 pub use self::model::*;
+pub use self::node_names::{member_name, peer_from_config_entry};
 pub use self::outage::Outage;
 pub(crate) use self::phrases::duration_text;
 pub use self::phrases::{Excerpt, list};
 pub use self::problem_details::*;
 pub use self::problem_text::ProblemText;
 pub use self::problems::*;
+pub use self::snapshot::{LazyObservation, MemberValues, Snapshot, VipFacts};
+pub(crate) use self::spares::vips_without_spare_node;
 pub use self::subject::{Subject, SubjectKind};
+pub use self::systemd_line::systemd_line;
+pub use self::traffic::TrafficWatch;
 pub use self::verdict::Serving;
-pub use self::wording::cluster::{APPLY_COMMAND, diff_command};
-pub use self::wording::vip::{describe_shortage, describe_silent_network};
 
 #[cfg(test)]
 pub(crate) mod tests {
@@ -49,7 +63,7 @@ pub(crate) mod tests {
     pub(crate) const SAMPLE: &str = r#"{"cluster":"myweb","node":"ha1","ready":true,"quorum":"none","problems":[],"age_ms":0,
  "members":[{"name":"ha1","address":"192.168.56.21","state":"alive","version":"0.1.0","config":"5f2c","self":true}],
  "vips":[{"name":"vi_1","addresses":["192.168.56.69/24"],"interface":"eth1","state":"active","holder":"ha1","base_priority":101,"effective_priority":103,"term":4,
-          "since":"2026-11-22T10:00:00Z","fence":"on","candidates":[{"node":"ha1","effective_priority":103,"eligible":true}]}],
+          "since":"2026-11-22T10:00:00Z","holder_since":"2026-11-22T10:00:00Z","fence":"on","candidates":[{"node":"ha1","effective_priority":103,"eligible":true}]}],
  "services":[{"name":"myweb","connections_active":3,
    "backends":[{"name":"web1","address":"192.168.56.11:80","health":"up","admin":"ready","agreed":"up","views":{"ha1":"up","ha2":"up"},"weight":1,"connections_active":2}]}]}"#;
 

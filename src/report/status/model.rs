@@ -113,6 +113,12 @@ pub struct Override {
     pub until: Option<Timestamp>,
     /// The node on which the operator has set the override.
     pub by: String,
+    /// The operator, such as `alice (user 0 over the socket)`.
+    #[serde(default)]
+    pub author: Option<String>,
+    /// Why the operator has set the override.
+    #[serde(default)]
+    pub reason: Option<String>,
 }
 
 /// The state of the replication of connections that the kernel forwards.
@@ -123,7 +129,6 @@ pub struct Forwarding {
     pub missing: Option<String>,
     /// The replicas on this node: open connections of other nodes that it would continue after a
     /// failover.
-    #[serde(alias = "copies")]
     pub replicas: u64,
     /// Changes of connections that another node has not confirmed. If this node died now, these
     /// connections would end.
@@ -200,9 +205,8 @@ pub struct Vip {
     /// When the state on this node last changed.
     pub since: Timestamp,
     /// Since when this node has seen the present holder, or no holder. Never before this node's
-    /// start. Absent before version 0.6.0.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub holder_since: Option<Timestamp>,
+    /// start.
+    pub holder_since: Timestamp,
     /// Whether the kernel blocks the VIP when the daemon hangs.
     pub fence: Fence,
     /// Why the fence, which blocks the VIP when the daemon hangs, is off.
@@ -361,7 +365,6 @@ pub struct Candidate {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Explanation {
     /// The number of the VIP's faults on the node, such as a closed port. The fewest go first.
-    #[serde(default)]
     pub faults: u8,
     /// The node's configured priority.
     pub base_priority: u8,
@@ -370,7 +373,6 @@ pub struct Explanation {
     pub contributions: Vec<Contribution>,
     /// How many nodes come before this one: the holder, and the candidates that would take over
     /// earlier.
-    #[serde(default)]
     pub place: usize,
     /// Why the node holds the VIP or doesn't, as a sentence.
     pub reason: String,
@@ -436,6 +438,9 @@ pub struct Service {
     /// Clients' connections that the other nodes have accepted.
     #[serde(default, skip_serializing_if = "is_default")]
     pub total_elsewhere: u64,
+    /// The TLS server names of the service's clients. Absent if it gets any client.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub server_names: Vec<String>,
     /// The service's backends, in the configuration's order.
     pub backends: Vec<Backend>,
     /// Whether this node can serve clients of the service: it listens, and a backend is usable.
@@ -516,8 +521,7 @@ pub struct Backend {
     /// old.
     #[serde(default, skip_serializing_if = "is_default")]
     pub connections_elsewhere: u64,
-    /// The connections from the other running nodes to the backend since their start. A node of
-    /// version 0.6.0 reports none.
+    /// The connections from the other running nodes to the backend since their start.
     #[serde(default, skip_serializing_if = "is_default")]
     pub total_elsewhere: u64,
     /// How many connections all nodes together may have to the backend, summed over its addresses;
@@ -528,6 +532,16 @@ pub struct Backend {
     /// fraction of a second old.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connections_limit_used: Option<u64>,
+    /// Whether the backend is used only while no other one is usable.
+    #[serde(default, rename = "backup", skip_serializing_if = "is_default")]
+    pub is_backup: bool,
+    /// For the metrics: the part of its weight that the backend's agent or check allows, in percent.
+    /// `None` for all of it.
+    #[serde(skip)]
+    pub agent_percent: Option<u16>,
+    /// For the metrics: whether the backend has an agent check.
+    #[serde(skip)]
+    pub has_agent: bool,
     /// Whether the backend gets new connections.
     #[serde(default, skip_serializing_if = "is_default")]
     pub usable: bool,
@@ -557,6 +571,32 @@ pub struct Endpoint {
     pub reason: Option<String>,
     /// The address's part of the backend's new connections.
     pub percent: u8,
+    /// The state that operators have set for this address alone.
+    #[serde(default)]
+    pub admin: AdminState,
+    /// The name no longer has this address, so it gets no new connections.
+    #[serde(default, rename = "removed", skip_serializing_if = "is_default")]
+    pub is_removed: bool,
+    /// The open connections from this node to the address.
+    #[serde(default)]
+    pub connections_active: u64,
+    /// The connections that this node's proxy has made to the address.
+    #[serde(default)]
+    pub connections_total: u64,
+    /// The open connections from the other nodes. This number is about two seconds old.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub connections_elsewhere: u64,
+    /// The connections that the proxies of the other running nodes have made.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub total_elsewhere: u64,
+}
+
+impl Endpoint {
+    /// The open connections from all nodes to the address.
+    pub fn cluster_connections(&self) -> u64 {
+        self.connections_active
+            .saturating_add(self.connections_elsewhere)
+    }
 }
 
 impl Backend {
@@ -634,8 +674,9 @@ impl Service {
     /// appear once.
     pub fn listen_text(&self) -> String {
         let texts: BTreeSet<_> = self.listen.iter().map(ToString::to_string).collect();
-        list("", texts, ", ")
+        list("", texts, ", ") + &list(" for ", &self.server_names, ", ")
     }
+
     /// Clients' connections that are open on all nodes.
     pub fn cluster_connections(&self) -> u64 {
         self.connections_active

@@ -19,7 +19,7 @@ pub enum Outage {
     PortClosed,
     /// No program listens at a port of `local_ports` on any node that gets its clients.
     NoListener,
-    /// A node that gets clients has the problem `port_full`.
+    /// A node that gets clients has the problem `port_full`, or its full backends keep turning clients away.
     Full,
     /// The tracked check of a local program fails on all nodes that get its clients.
     CheckFails,

@@ -62,9 +62,30 @@ impl fmt::Display for BackendName {
     }
 }
 
+impl BackendName {
+    pub(super) fn new(
+        service: &chinthe_config::Service,
+        backend: &chinthe_config::Backend,
+    ) -> Self {
+        Self {
+            service: service.name.clone(),
+            backend: backend.name.clone(),
+        }
+    }
+}
+
 /// The name of a port of `local_ports` where a service would have its own, such as `443/tcp`.
 pub fn local_port_name(port: u16) -> String {
     format!("{port}/tcp")
+}
+
+/// The backends that had no place for a client.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FullBackends {
+    /// The names of the backends.
+    pub names: Excerpt<String>,
+    /// Whether the backends keep turning clients away, which is an outage.
+    pub is_lasting: bool,
 }
 
 /// Why a backend gets no new connections.
@@ -86,7 +107,7 @@ pub enum Unusable {
     DrainedByCheck,
     /// The backend still counts as up, but has failed its last health check.
     FailedCheck,
-    /// The backend has lately been at its `max_connections`.
+    /// The backend has lately been at its `max_connections`. Only nodes of version 0.7.0 send this.
     Full,
     /// The backend counts as up, but clients' connections to it have lately failed.
     Refuses,
@@ -181,6 +202,9 @@ pub enum PathFault {
     /// No program on this node listens at an address of a VIP. One on another node does, or this node
     /// holds the VIP and no other one checks it.
     NoListener { vip: String, address: SocketAddr },
+    /// The path checks of `address` failed when this node last held the VIP, and nothing shows that
+    /// the port answers again.
+    Unanswered { vip: String, address: SocketAddr },
     /// The packets that the holder of a VIP passes on don't arrive on this node. `mtu` is this
     /// node's MTU if smaller packets do.
     Spreading { vip: String, mtu: Option<u16> },
@@ -249,4 +273,16 @@ pub enum NoSparePlan {
     Primary,
     /// An operator has drained the spare node.
     Drain,
+}
+
+/// The check failure of a backend that is down only because it has another role than its check
+/// tests for, such as a database replica in a service for the primary.
+pub(crate) fn role_mismatch_check_failure<'a>(
+    configured: &chinthe_config::Backend,
+    backend: &'a chinthe_core::BackendObservation,
+) -> Option<&'a chinthe_core::CheckFailure> {
+    backend
+        .failure
+        .as_ref()
+        .filter(|failure| configured.check.shows_other_role(failure))
 }

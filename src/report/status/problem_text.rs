@@ -127,6 +127,7 @@ mod tests {
                 service: "myweb".into(),
                 main_source,
                 is_own_limit: true,
+                full_backends: None,
             }
             .describe("ha1")
             .message
@@ -175,6 +176,7 @@ mod tests {
             service: "myweb".into(),
             main_source: None,
             is_own_limit: false,
+            full_backends: None,
         };
         assert!(hint(limit).contains("`proxy.max_connections`"));
     }

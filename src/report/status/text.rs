@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::model::{Member, Status, Summary};
+use super::model::{Member, Status};
+use super::table::Table;
+use chinthe_config::printable;
 use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 use chinthe_proxy::BackendCounters;
 
@@ -12,7 +14,7 @@ use chinthe_proxy::BackendCounters;
 /// `width` characters wide at most. With an `earlier` status and the time since then, the traffic
 /// is shown per second.
 pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usize) -> String {
-    let mut text = clean(&status.verdict().1) + "\n";
+    let mut text = printable(&status.verdict().1) + "\n";
     // Print the problems that degrade the cluster first, and then the notes.
     for degrades in [true, false] {
         for problem in status
@@ -21,17 +23,18 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
             .filter(|problem| problem.kind.degrades() == degrades)
         {
             let word = if degrades { "degraded" } else { "note" };
-            writeln!(text, "{word}: {}", clean(&problem.message)).expect("a String takes all");
+            writeln!(text, "{word}: {}", printable(&problem.message)).expect("a String takes all");
             for entry in &problem.also {
-                writeln!(text, "  also: {}", clean(&entry.message)).expect("a String takes all");
+                writeln!(text, "  also: {}", printable(&entry.message))
+                    .expect("a String takes all");
             }
-            writeln!(text, "  hint: {}", clean(&problem.hint)).expect("a String takes all");
+            writeln!(text, "  hint: {}", printable(&problem.hint)).expect("a String takes all");
         }
     }
     let ready = if status.ready { "ready" } else { "not ready" };
-    let cluster = clean(&status.cluster);
-    let node = clean(&status.node);
-    let quorum = clean(&status.quorum);
+    let cluster = printable(&status.cluster);
+    let node = printable(&status.node);
+    let quorum = printable(&status.quorum);
     writeln!(
         text,
         "\ncluster {cluster}, seen from {node} ({ready}), quorum {quorum}"
@@ -52,7 +55,7 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
         overrides(status),
     ];
     for table in rates.into_iter().chain(tables).chain(totals) {
-        if table.rows.len() > 1 {
+        if !table.is_empty() {
             text.push('\n');
             table.write(&mut text, width);
         }
@@ -68,54 +71,6 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
         .expect("a String takes all");
     }
     text
-}
-
-/// One line with the role of the node and the most urgent problem, for `systemctl status`.
-pub fn role(status: &Summary) -> String {
-    /// More VIPs than this are counted instead of named.
-    const MAX_NAMES: usize = 3;
-
-    let roles = [
-        (VipState::Active, "holds"),
-        (VipState::Backup, "is backup for"),
-        (VipState::Initialize, "can't hold"),
-    ];
-    let roles = roles.into_iter().filter_map(|(state, role)| {
-        let names: Vec<&str> = status
-            .vips
-            .iter()
-            .filter(|(_, own)| *own == state)
-            .map(|(name, _)| name.as_str())
-            .collect();
-        match names.len() {
-            0 => None,
-            1..=MAX_NAMES => Some(format!("{role} {}", names.join(", "))),
-            count => Some(format!("{role} {count} VIPs")),
-        }
-    });
-    let role = if status.is_witness {
-        "is a witness".to_owned()
-    } else if status.vips.is_empty() {
-        "runs without VIPs".to_owned()
-    } else {
-        roles.collect::<Vec<_>>().join(" and ")
-    };
-    let admin = match status.admin {
-        AdminState::Ready => String::new(),
-        other => format!(" ({})", other.as_str()),
-    };
-    let problem = status
-        .problems
-        .iter()
-        .find(|problem| problem.kind.degrades());
-    let problem = problem
-        .map(|problem| format!("; degraded: {}", problem.message))
-        .unwrap_or_default();
-    // Limit the length, because systemd ignores a notification of more than 4096 bytes.
-    clean(&format!("{} {role}{admin}{problem}", status.node))
-        .chars()
-        .take(500)
-        .collect()
 }
 
 fn members(status: &Status) -> Table {
@@ -212,7 +167,7 @@ fn vips(status: &Status) -> Table {
             },
             format!("{} (base {})", vip.effective_priority, vip.base_priority),
             vip.term.to_string(),
-            format!("{:.0}", vip.holder_since.unwrap_or(vip.since)),
+            format!("{:.0}", vip.holder_since),
             or_dash(&candidates.join(", ")),
         ]);
     }
@@ -276,8 +231,18 @@ fn services(status: &Status) -> Table {
             for endpoint in &backend.endpoints {
                 let mut cells = [const { String::new() }; 9];
                 cells[1] = format!("  {}", endpoint.address);
-                cells[2] = health(endpoint.health, endpoint.reason.as_deref());
+                cells[2] = if endpoint.is_removed {
+                    "removed".into()
+                } else {
+                    health(endpoint.health, endpoint.reason.as_deref())
+                };
+                endpoint.admin.as_str().clone_into(&mut cells[4]);
                 cells[5] = format!("{} %", endpoint.percent);
+                cells[6] = endpoint.cluster_connections().to_string();
+                cells[7] = endpoint
+                    .connections_total
+                    .saturating_add(endpoint.total_elsewhere)
+                    .to_string();
                 table.row(cells);
             }
         }
@@ -435,7 +400,7 @@ fn checks(status: &Status) -> Table {
 }
 
 fn overrides(status: &Status) -> Table {
-    let mut table = Table::new(["OVERRIDE", "SETTING", "UNTIL", "SET ON"]);
+    let mut table = Table::new(["OVERRIDE", "SETTING", "UNTIL", "SET ON", "BY", "REASON"]);
     for entry in &status.overrides {
         let until = entry
             .until
@@ -445,6 +410,14 @@ fn overrides(status: &Status) -> Table {
             entry.setting.clone(),
             until,
             entry.by.clone(),
+            entry
+                .author
+                .as_deref()
+                .map_or_else(|| "-".to_owned(), printable),
+            entry
+                .reason
+                .as_deref()
+                .map_or_else(|| "-".to_owned(), printable),
         ]);
     }
     table
@@ -465,64 +438,6 @@ fn or_dash(value: &str) -> String {
     }
 }
 
-/// Rows of cells. The first row has the column titles.
-pub(super) struct Table {
-    rows: Vec<Vec<String>>,
-}
-
-impl Table {
-    pub(super) fn new<const N: usize>(titles: [&str; N]) -> Self {
-        Self {
-            rows: vec![titles.map(str::to_owned).to_vec()],
-        }
-    }
-
-    pub(super) fn row<const N: usize>(&mut self, cells: [String; N]) {
-        self.rows.push(cells.map(|cell| clean(&cell)).to_vec());
-    }
-
-    /// Appends the table to `text`. Each column is as wide as its widest cell, with two spaces
-    /// between columns. The cells of columns beyond `max_width` get their own lines below their
-    /// row.
-    pub(super) fn write(&self, text: &mut String, max_width: usize) {
-        let columns = self.rows[0].len();
-        let width = |column: usize| {
-            self.rows
-                .iter()
-                .map(|row| row[column].chars().count())
-                .max()
-                .unwrap_or(0)
-        };
-        let mut widths: Vec<usize> = (0..columns).map(width).collect();
-        while widths.len() > 1 && widths.iter().sum::<usize>() + 2 * (widths.len() - 1) > max_width
-        {
-            widths.pop();
-        }
-        for (index, row) in self.rows.iter().enumerate() {
-            let mut line = String::new();
-            for (cell, width) in row.iter().zip(&widths) {
-                write!(line, "{cell:width$}  ").expect("a String takes all");
-            }
-            text.push_str(line.trim_end());
-            text.push('\n');
-            for (title, cell) in self.rows[0].iter().zip(row).skip(widths.len()) {
-                if index > 0 && !cell.is_empty() {
-                    writeln!(text, "    {}: {cell}", title.to_lowercase())
-                        .expect("a String takes all");
-                }
-            }
-        }
-    }
-}
-
-/// Replaces control characters: names come from other machines and could contain a terminal's
-/// escape sequences.
-pub(super) fn clean(text: &str) -> String {
-    text.chars()
-        .map(|c| if c.is_control() { '?' } else { c })
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -531,37 +446,6 @@ mod tests {
 
     fn render(status: &Status) -> String {
         super::render(status, None, usize::MAX)
-    }
-
-    #[test]
-    fn the_role_names_the_vips_and_the_most_urgent_problem() {
-        let mut status = pair();
-        assert_eq!(role(&status.clone().into()), "ha1 holds vi_1");
-        status.vips.extend(vec![
-            crate::status::Vip {
-                state: VipState::Backup,
-                ..status.vips[0].clone()
-            };
-            4
-        ]);
-        assert_eq!(
-            role(&status.clone().into()),
-            "ha1 holds vi_1 and is backup for 4 VIPs"
-        );
-        status.vips.truncate(1);
-        status.vips[0].state = VipState::Initialize;
-        status.members[0].admin = Some(AdminState::Drain);
-        report(
-            &mut status,
-            [Problem::MemberLost {
-                is_named: true,
-                member: "ha2".into(),
-            }],
-        );
-        assert_eq!(
-            role(&status.clone().into()),
-            "ha1 can't hold vi_1 (drain); degraded: `ha2` is unreachable"
-        );
     }
 
     #[test]
@@ -739,7 +623,7 @@ myweb                                                     3       0
         let text = render(&status);
         assert!(!text.contains('\u{1b}'));
         assert!(
-            text.contains("degraded: `?[2Jha2?` is unreachable\n"),
+            text.contains("degraded: `\\u001b[2Jha2\\u000a` is unreachable\n"),
             "{text}"
         );
     }

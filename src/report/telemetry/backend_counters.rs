@@ -1,13 +1,14 @@
-//! The driver's counters for each backend. They are plain numbers, because one series of the
-//! `prometheus` crate would take more memory than all of them.
+//! The driver's counters for each backend. They are plain numbers, because one labelled series would
+//! take more memory than all of them.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use strum::VariantArray;
 
 use super::families::Families;
+use super::series::lock;
 use chinthe_config::{self as config, HealthCheckKind, Protocol};
 use chinthe_core::{FailureKind, Verdict};
 use chinthe_proxy as proxy;
@@ -26,6 +27,8 @@ pub struct HealthCounters {
 pub(super) struct Counts {
     successes: u64,
     failures: proxy::Counts<FailureKind, KINDS>,
+    /// The failed checks of a backend that was not down.
+    pub(super) failures_while_up: u64,
     /// For each kind of failure, whether the backend's type of check can have it. Only those kinds
     /// get a series while their count is 0.
     can_occur: [bool; KINDS],
@@ -40,10 +43,6 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    pub(super) fn failed_checks(&self) -> u64 {
-        self.failures.iter().sum()
-    }
-
     fn downtime(&self) -> Duration {
         self.downtime
             + self
@@ -71,7 +70,7 @@ impl HealthCounters {
     }
 
     pub(super) fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.counts)
     }
 
     /// Counts a health check: how long the answer took, or why it failed.
@@ -82,13 +81,11 @@ impl HealthCounters {
                 counts.successes += 1;
                 counts.check_duration = duration;
             }
-            Err(kind) => counts.failures[kind as usize] += 1,
+            Err(kind) => {
+                counts.failures[kind as usize] += 1;
+                counts.failures_while_up += u64::from(counts.down_since.is_none());
+            }
         }
-    }
-
-    /// When this node's verdict last changed, or the daemon started.
-    pub fn changed_at(&self) -> Timestamp {
-        self.counts().changed_at
     }
 
     /// Counts a change of this node's verdict.
@@ -171,6 +168,8 @@ fn can_occur(result: FailureKind, backend: &config::Backend) -> bool {
             }
         ),
         FailureKind::Answer => matches!(kind, Talk { .. } | Udp(_)),
+        // It counts as `Tls`.
+        FailureKind::TlsRefused => false,
         FailureKind::Command => matches!(kind, Exec(_)),
         FailureKind::Agent => backend.check.agent.is_some(),
     }

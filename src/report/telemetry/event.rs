@@ -50,7 +50,9 @@ impl EventDescription {
         let fill = |part: &str| -> Option<String> {
             let piece = |(index, piece): (usize, &str)| match fields.get(piece) {
                 _ if index % 2 == 0 => Some(piece.to_owned()),
-                Some(Value::String(word)) if matches!(piece, "cause" | "reason") => {
+                Some(Value::String(word))
+                    if matches!(piece, "cause" | "reason") && self.name != "override.set" =>
+                {
                     Some(in_words(word))
                 }
                 Some(Value::String(text)) => Some(text.clone()),
@@ -70,6 +72,10 @@ impl EventDescription {
 /// Turns the value of a field `cause` or `reason`, such as `link_down`, into words for a sentence.
 fn in_words(value: &str) -> String {
     match value {
+        "drain_timeout" => "their `drain_timeout` is over".into(),
+        "drain_command" => "an operator drained the node 5 minutes ago".into(),
+        "own_clients" => "clients on the node could not reach the new holder for 5 minutes".into(),
+        "node_stop" => "the node stops".into(),
         "resignation" => "the holder has handed it over".into(),
         "holder_silent" => "the holder has stopped answering".into(),
         "moved" => "an operator has moved it".into(),
@@ -128,7 +134,7 @@ events! {
         "The control loop woke up late: the host did not let the daemon run in time."
         => "The control loop woke up {late_ms} ms late.";
     INFO "node.upgraded" NodeUpgraded(node: &'a str, from: &'a str, to: &'a str)
-        "A new daemon has replaced the old one, which finishes its open connections."
+        "A new daemon has replaced the old one, and takes its open connections over."
         => "A new daemon of `{node}` has taken over, with version {to}.";
     INFO "node.stopping" NodeStopping(node: &'a str)
         "The node was asked to stop and hands over its VIPs."
@@ -139,7 +145,10 @@ events! {
 
     INFO "config.reloaded" ConfigReloaded(config: &'a str, changed: &'a str, by: &'a str)
         "The daemon has read its configuration again and uses it."
-        => "The configuration and the secret were read again. Changes: {changed}.";
+        => "The configuration was read again. Changes: {changed} (by {by}).";
+    INFO "secret.changed" SecretChanged(uses: &'a str, accepts: Option<&'a str>, by: &'a str)
+        "A reload has changed the secrets, as each of the three steps of a rotation does. The values only identify the secrets."
+        => "The secret {uses} is in use[ on {nodes}][, and {accepts} is accepted] (by {by}).";
     ERROR "config.reload_failed" ConfigReloadFailed(error: &'a str, by: &'a str)
         "The new configuration has errors, or a new daemon has failed. The old one stays in use."
         => "A reload has failed: {error}.";
@@ -156,18 +165,21 @@ events! {
     INFO "vip.acquired" VipAcquired(vip: &'a str, from: &'a str, to: &'a str, cause: &'a str, priority: u8, term: u32, detect_ms: Option<f64>, elect_ms: Option<f64>, assign_ms: Option<f64>)
         "This node holds the VIP: the kernel has the address."
         => "This node holds `{vip}` (cause: {cause}).";
-    INFO "failover.complete" FailoverComplete(vip: &'a str, cause: &'a str, term: u32, detect_ms: f64, elect_ms: f64, assign_ms: f64, announce_ms: f64, total_ms: f64, trace_id: &'a str)
-        "This node has announced a VIP that it took over. The total begins with the old holder's last message."
-        => "The takeover of `{vip}` took {total_ms} ms.";
+    INFO "failover.complete" FailoverComplete(vip: &'a str, cause: &'a str, term: u32, detect_ms: f64, elect_ms: f64, assign_ms: f64, announce_ms: f64, total_ms: f64, trace_id: &'a str, lost_connections: Option<&'a str>)
+        "This node has announced a VIP that it took over. The total begins with the old holder's last message. If that node has died, `lost_connections` has its last count of open connections for each service."
+        => "The takeover of `{vip}` took {total_ms} ms.[ Open connections of the dead node: {lost_connections}.]";
     INFO "vip.released" VipReleased(vip: &'a str, from: &'a str, to: &'a str, cause: &'a str, priority: u8, term: u32)
         "This node has released the VIP: the address is removed."
         => "This node has released `{vip}` (cause: {cause}).";
-    INFO "vip.moved" VipMoved(vip: &'a str, from: Option<&'a str>, to: &'a str, term: u32, trace_id: &'a str)
+    INFO "vip.moved" VipMoved(vip: &'a str, from: &'a str, to: &'a str, term: u32, trace_id: &'a str)
         "The VIP has another holder than before. Every node logs this."
         => "`{vip}` has moved[ from `{from}`] to `{to}`.";
     WARN "vip.conflict" VipConflict(vip: &'a str, source: &'a str, by: &'a str, suppressed: u64)
         "Another node or host uses a VIP that this node holds, detected by ARP or by an advertisement."
         => "`{by}` also uses `{vip}`.";
+    WARN "vip.connections_cut" VipConnectionsCut(vip: &'a str, service: Option<&'a str>, connections: u64, reason: &'a str)
+        "The time for draining is over, so this former holder has reset the connections of a service, or else those at `local_ports`. `reason` is `drain_timeout`, `drain_command`, `own_clients` or `node_stop`."
+        => "This node has reset the connections that remained at `{vip}`[ for `{service}`], {connections} in all: {reason}.";
     WARN "vip.address_removed" VipAddressRemoved(vip: &'a str)
         "Another program removed an address of the VIP from the interface. This node adds it again unless that happens repeatedly."
         => "Another program has removed an address of `{vip}`.";
@@ -176,7 +188,7 @@ events! {
         => "Another program has put {address} of `{vip}` on `{interface}`.";
 
     INFO "member.joined" MemberJoined(member: &'a str, address: &'a str, state: &'a str)
-        "This node has received the first message from a new member."
+        "This node has received the first message from a member that has started after it."
         => "`{member}` ({address}) has joined.";
     INFO "member.returned" MemberReturned(member: &'a str, from: &'a str)
         "A member that was dead or had left sends messages again."
@@ -221,6 +233,9 @@ events! {
     WARN "service.no_backend" ServiceNoBackend(service: &'a str, suppressed: u64)
         "A client's connection was closed because no backend is usable."
         => "A client of `{service}` was closed, because no backend is usable.";
+    WARN "service.backends_full" ServiceBackendsFull(service: &'a str, suppressed: u64)
+        "A client was closed because its backends are usable, but had no free place within their `max_connections` until `timeout.queue` was over."
+        => "A client of `{service}` was closed, because its backends are at their `max_connections`.";
     WARN "service.full" ServiceFull(service: &'a str, source: Option<&'a str>)
         "The service or the node has as many connections as it may have: further clients wait. `source` is the address that has most of them, if there is one."
         => "`{service}` has as many connections as it may have[, most of them from {source}].";
@@ -238,9 +253,15 @@ events! {
         "A command of `notify` has failed, was refused, or was killed."
         => "`notify` of `{vip}` has failed for {state}: {reason}.";
 
-    INFO "override.set" OverrideSet(target: &'a str, value: &'a str, duration: &'a str, by: &'a str)
-        "An operator has set an override on this node."
-        => "An operator has set `{target}` to {value} ({duration}, by {by}).";
+    INFO "override.set" OverrideSet(target: &'a str, value: &'a str, duration: &'a str, by: &'a str, reason: Option<&'a str>)
+        "An operator has set an override on this node. `reason` is the text of `--reason`."
+        => "An operator has set `{target}` to {value} ({duration}, by {by})[: {reason}].";
+    INFO "override.expired" OverrideExpired(target: &'a str, value: &'a str)
+        "The time of `--for` is over, so the override has ended."
+        => "The time of `{target}` ({value}) is over.";
+    ERROR "state.damaged" StateDamaged(file: &'a str, error: &'a str)
+        "The node can't read a file of its state directory, and has set it aside."
+        => "This node has set a damaged file aside as {file}: {error}.";
     INFO "member.forgotten" MemberForgotten(member: &'a str, by: &'a str)
         "An operator has removed a dead node from the cluster with `chinthe forget`."
         => "An operator has removed `{member}` from the cluster.";
@@ -354,6 +375,7 @@ impl<'a> Event<'a> {
         phases: TakeoverPhases,
         announce: Duration,
         trace_id: &'a str,
+        lost_connections: Option<&'a str>,
     ) -> Self {
         Self::FailoverComplete {
             vip,
@@ -365,6 +387,7 @@ impl<'a> Event<'a> {
             announce_ms: milliseconds(announce),
             total_ms: milliseconds(phases.detect + phases.elect + phases.assign + announce),
             trace_id,
+            lost_connections,
         }
     }
 }

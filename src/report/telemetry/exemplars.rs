@@ -1,5 +1,4 @@
-//! Exemplars, which link an observation in a histogram to the trace of its failover. The
-//! `prometheus` crate has none.
+//! Exemplars, which link an observation in a histogram to the trace of its failover.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;

@@ -1,7 +1,7 @@
 //! The metric families of one scrape, in Prometheus' format 0.0.4 or in `OpenMetrics` 1.0.
 //!
-//! Each series is written as text at once: a large configuration has hundreds of thousands, and the
-//! model of the `prometheus` crate would need several allocations for each.
+//! Each series is written as text at once. A large configuration has hundreds of thousands, and a
+//! client library of Prometheus would store each of them with its labels.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,7 +9,6 @@ use std::iter;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use prometheus::proto::{Metric, MetricFamily, MetricType};
 
 use super::exemplars::Exemplars;
 use chinthe_proxy::Histogram;
@@ -117,36 +116,9 @@ impl<'a> Families<'a> {
         );
     }
 
-    /// Adds a series that the `prometheus` crate has counted.
-    pub(super) fn add_collected(
-        &mut self,
-        family: &MetricFamily,
-        labels: Labels<'_>,
-        metric: &Metric,
-    ) {
-        let name = family.name();
-        let help = family.help();
-        if family.get_field_type() == MetricType::HISTOGRAM {
-            let histogram = metric.get_histogram();
-            let buckets = histogram
-                .get_bucket()
-                .iter()
-                .map(|one| (one.upper_bound(), one.cumulative_count()));
-            let total = (histogram.get_sample_sum(), histogram.get_sample_count());
-            self.add_histogram(name, labels, buckets, total, help);
-        } else {
-            self.add(
-                name,
-                labels,
-                metric.get_counter().get_value() + metric.get_gauge().get_value(),
-                help,
-            );
-        }
-    }
-
     /// Writes one series of a histogram. `buckets` are the finite bounds, each with the cumulative
     /// count.
-    fn add_histogram(
+    pub(super) fn add_histogram(
         &mut self,
         name: &str,
         labels: Labels<'_>,

@@ -2,17 +2,17 @@
 //! proxy in TCP mode.
 //!
 //! A service is both a frontend and a backend there; one of its backends is a server. Metrics
-//! without a true value here are left out: highest rates, queue times, anything of HTTP or TLS.
+//! that can't have HAProxy's meaning are left out: highest rates, averages, retries, anything of HTTP
+//! or TLS. `tests/e2e/monitoring/same_metrics.rs` compares the others with the real exporter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use prometheus::proto::MetricFamily;
 
 use super::backend_counters::{Counts, HealthCounters};
 use super::families::Families;
-use super::process::DaemonCounters;
+use super::process::{DaemonCounters, Process, max_fds};
 use crate::status::{Backend, Service, Status};
 use chinthe_core::{AdminState, BackendId, Verdict};
 use chinthe_proxy::{Ending, Rejection};
@@ -23,21 +23,19 @@ pub(super) fn add(
     status: &Status,
     daemon: &DaemonCounters,
     health: &BTreeMap<BackendId, Arc<HealthCounters>>,
-    process: &[MetricFamily],
+    process: &Process,
 ) {
     add_process(families, status, daemon, process);
     for service in status.services.iter().filter(|service| service.enabled) {
-        let mut downs = 0;
         for backend in &service.backends {
             let counters = health.get(&backend_id(&service.name, &backend.name));
             let counts = counters
                 .map(|counters| *counters.counts())
                 .unwrap_or_default();
-            downs += counts.transitions[Verdict::Down as usize];
             add_server(families, &service.name, backend, &counts);
         }
         add_frontend(families, service, status.proxy.connections_limit);
-        add_backend(families, service, status.proxy.connections_limit, downs);
+        add_backend(families, service);
     }
 }
 
@@ -45,23 +43,12 @@ fn add_process(
     families: &mut Families<'_>,
     status: &Status,
     daemon: &DaemonCounters,
-    process: &[MetricFamily],
+    process: &Process,
 ) {
     let sum = |value: fn(&Service) -> u64| status.services.iter().map(value).sum::<u64>();
     let limit = status.proxy.connections_limit;
     let accepted = sum(|service| service.connections_total.unwrap_or(0));
-    let gauge = |name| {
-        let series = process
-            .iter()
-            .filter(|family| family.name() == name)
-            .flat_map(MetricFamily::get_metric);
-        series
-            .map(|metric| metric.get_gauge().get_value())
-            .next()
-            .unwrap_or_default()
-    };
-    let started = gauge("process_start_time_seconds");
-    let max_fds = gauge("process_max_fds");
+    let started = process.start_time as f64;
 
     families.add_all(
         &[],
@@ -88,7 +75,7 @@ fn add_process(
             ),
             (
                 "haproxy_process_max_fds",
-                &max_fds,
+                &max_fds(),
                 "Descriptors that may be open.",
             ),
             (
@@ -113,8 +100,8 @@ fn add_process(
             ),
             (
                 "haproxy_process_requests_total",
-                &accepted,
-                "Clients' connections accepted; in TCP mode one request each.",
+                &sum(sessions),
+                "Clients' connections admitted; in TCP mode one request each.",
             ),
             (
                 "haproxy_process_bytes_out_total",
@@ -152,13 +139,13 @@ fn add_frontend(families: &mut Families<'_>, service: &Service, limit: u64) {
             ),
             (
                 "haproxy_frontend_limit_sessions",
-                &limit,
-                "Connections that may be open, over all frontends.",
+                &service.connections_limit.unwrap_or(limit),
+                "Connections that may be open.",
             ),
             (
                 "haproxy_frontend_sessions_total",
-                &accepted,
-                "Clients' connections accepted.",
+                &sessions(service),
+                "Clients' connections admitted.",
             ),
             (
                 "haproxy_frontend_connections_total",
@@ -177,13 +164,8 @@ fn add_frontend(families: &mut Families<'_>, service: &Service, limit: u64) {
             ),
             (
                 "haproxy_frontend_denied_connections_total",
-                &rejected(service, Rejection::SourceLimit),
-                "Connections refused because their client had too many.",
-            ),
-            (
-                "haproxy_frontend_denied_sessions_total",
-                &rejected(service, Rejection::NotAllowed),
-                "Connections refused because the service doesn't allow their client's address.",
+                &denied(service),
+                "Connections refused because of their client's address.",
             ),
             (
                 "haproxy_frontend_internal_errors_total",
@@ -194,24 +176,25 @@ fn add_frontend(families: &mut Families<'_>, service: &Service, limit: u64) {
     );
 }
 
-fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs: u64) {
+fn add_backend(families: &mut Families<'_>, service: &Service) {
     let proxy = [("proxy", service.name.as_str())];
     let traffic = &service.traffic;
     let sum = |value: &dyn Fn(&Backend) -> u64| service.backends.iter().map(value).sum::<u64>();
-    let active = sum(&|server| server.usable.into());
-    let weight = sum(&|server| {
-        if server.usable {
-            server.weight.into()
-        } else {
-            0
-        }
-    });
-    let connects: u64 = traffic.connect_duration.count();
-    let connect_time = traffic.connect_duration.sum.as_secs_f64() / connects.max(1) as f64;
-    let replies: u64 = traffic.first_byte.count();
-    let response_time = traffic.first_byte.sum.as_secs_f64() / replies.max(1) as f64;
+    let usable = service
+        .backends
+        .iter()
+        .filter(|server| server_state(server) == "UP" && weight(server) > 0);
+    let (backups, active): (Vec<_>, Vec<_>) = usable.partition(|server| server.is_backup);
+    let in_use = if active.is_empty() {
+        &backups[..backups.len().min(1)]
+    } else {
+        &active
+    };
+    let weight: u64 = in_use.iter().map(|server| weight(server)).sum();
+    let is_up = weight > 0 || service.backends.is_empty();
+    let [active, backups] = [active, backups].map(|servers| servers.len() as u64);
 
-    for (state, is_current) in [("UP", service.up), ("DOWN", !service.up)] {
+    for (state, is_current) in [("UP", is_up), ("DOWN", !is_up)] {
         families.add(
             "haproxy_backend_status",
             &[proxy[0], ("state", state)],
@@ -222,11 +205,15 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
     families.add_all(
         &proxy,
         &[
-            ("haproxy_backend_active_servers", &active, "Servers in use."),
+            (
+                "haproxy_backend_active_servers",
+                &active,
+                "Usable servers that are no backups.",
+            ),
             (
                 "haproxy_backend_backup_servers",
-                &0,
-                "Backup servers in use; always 0.",
+                &backups,
+                "Usable backup servers.",
             ),
             (
                 "haproxy_backend_weight",
@@ -240,8 +227,8 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
             ),
             (
                 "haproxy_backend_current_sessions",
-                &sum(&|server| server.connections_active),
-                "Connections to servers that are open.",
+                &service.connections_active,
+                "Clients' connections that are open, also those that wait for a server.",
             ),
             (
                 "haproxy_backend_current_queue",
@@ -249,18 +236,8 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
                 "Clients that wait for a usable server.",
             ),
             (
-                "haproxy_backend_limit_sessions",
-                &limit,
-                "Connections that may be open, over all backends.",
-            ),
-            (
-                "haproxy_backend_connect_time_average_seconds",
-                &connect_time,
-                "Average duration of a connect since the start.",
-            ),
-            (
                 "haproxy_backend_sessions_total",
-                &service.connections_total.unwrap_or(0),
+                &sessions(service),
                 "Clients' connections handed to it.",
             ),
             (
@@ -275,18 +252,8 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
             ),
             (
                 "haproxy_backend_connection_errors_total",
-                &sum(&failures),
-                "Attempts to connect to a server that failed.",
-            ),
-            (
-                "haproxy_backend_retry_warnings_total",
-                &0,
-                "Further attempts with the same server; always 0.",
-            ),
-            (
-                "haproxy_backend_redispatch_warnings_total",
-                &traffic.retries,
-                "Further attempts with another server.",
+                &rejected(service, Rejection::NoBackend),
+                "Clients that could not be connected to any server.",
             ),
             (
                 "haproxy_backend_client_aborts_total",
@@ -299,24 +266,9 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
                 "Connections that servers have reset.",
             ),
             (
-                "haproxy_backend_response_errors_total",
-                &sum(&|server| response_errors(server)),
-                "Connections that servers have reset, or have left without a reply.",
-            ),
-            (
-                "haproxy_backend_response_time_average_seconds",
-                &response_time,
-                "Average time to a server's first byte since the start.",
-            ),
-            (
                 "haproxy_backend_internal_errors_total",
                 &rejected(service, Rejection::Resources),
                 "Connections closed because this host had no resources left.",
-            ),
-            (
-                "haproxy_backend_check_up_down_total",
-                &downs,
-                "Times that one of its servers went down.",
             ),
             (
                 "haproxy_backend_bytes_in_total",
@@ -334,22 +286,16 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
 
 fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, counts: &Counts) {
     let labels = [("proxy", service), ("server", &server.name)];
-    let current = match server.admin {
-        AdminState::Maint => "MAINT",
-        AdminState::Drain => "DRAIN",
-        AdminState::Ready if server.usable => "UP",
-        AdminState::Ready => "DOWN",
-    };
-    let failed_checks = counts.failed_checks();
+    let current = server_state(server);
+    let failed_checks = counts.failures_while_up;
     let check_duration = counts.check_duration.as_secs_f64();
     let downs = counts.transitions[Verdict::Down as usize];
     let last_change = Timestamp::now()
         .duration_since(counts.changed_at)
         .as_secs_f64();
     let traffic = server.traffic();
-    let connected = server.connections_total.unwrap_or(0);
 
-    for state in ["UP", "DOWN", "MAINT", "DRAIN"] {
+    for state in ["UP", "DOWN", "MAINT", "DRAIN", "NOLB"] {
         families.add(
             "haproxy_server_status",
             &[labels[0], labels[1], ("state", state)],
@@ -362,23 +308,18 @@ fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, coun
         &[
             (
                 "haproxy_server_weight",
-                &server.weight,
+                &weight(server),
                 "The server's weight.",
             ),
             (
                 "haproxy_server_uweight",
-                &server.weight,
-                "The server's weight, as operators set it.",
+                &weight(server),
+                "The server's weight, as operators and its agent set it.",
             ),
             (
                 "haproxy_server_current_sessions",
                 &server.connections_active,
                 "Connections to the server that are open.",
-            ),
-            (
-                "haproxy_server_used_connections_current",
-                &server.connections_active,
-                "Connections to the server that are in use.",
             ),
             (
                 "haproxy_server_current_queue",
@@ -392,18 +333,13 @@ fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, coun
             ),
             (
                 "haproxy_server_sessions_total",
-                &connected,
-                "Connections established.",
+                &attempts(server),
+                "Clients that were sent to the server.",
             ),
             (
                 "haproxy_server_connection_attempts_total",
                 &attempts(server),
                 "Attempts to connect.",
-            ),
-            (
-                "haproxy_server_connection_errors_total",
-                &failures(server),
-                "Attempts to connect that failed.",
             ),
             (
                 "haproxy_server_client_aborts_total",
@@ -414,16 +350,6 @@ fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, coun
                 "haproxy_server_server_aborts_total",
                 &server_aborts(server),
                 "Connections that the server has reset.",
-            ),
-            (
-                "haproxy_server_response_errors_total",
-                &response_errors(server),
-                "Connections that the server has reset, or has left without a reply.",
-            ),
-            (
-                "haproxy_server_response_time_average_seconds",
-                &traffic.mean_reply_time().unwrap_or_default().as_secs_f64(),
-                "Average time to the server's first byte since the start.",
             ),
             (
                 "haproxy_server_loadbalanced_total",
@@ -438,7 +364,7 @@ fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, coun
             (
                 "haproxy_server_check_failures_total",
                 &failed_checks,
-                "Health checks that failed.",
+                "Health checks that failed while the server was not down.",
             ),
             (
                 "haproxy_server_check_up_down_total",
@@ -459,20 +385,45 @@ fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, coun
     );
 }
 
+fn server_state(server: &Backend) -> &'static str {
+    match server.admin {
+        AdminState::Maint => "MAINT",
+        _ if server.health == Verdict::Down => "DOWN",
+        AdminState::Drain => "DRAIN",
+        AdminState::Ready if server.agent_percent != Some(0) => "UP",
+        AdminState::Ready if server.has_agent => "DRAIN",
+        // The check's `drain_status`, which is `http-check disable-on-404` there.
+        AdminState::Ready => "NOLB",
+    }
+}
+
+/// A drain leaves the weight as it is.
+fn weight(server: &Backend) -> u64 {
+    let percent = server
+        .agent_percent
+        .filter(|percent| *percent > 0)
+        .unwrap_or(100);
+    u64::from(server.weight) * u64::from(percent) / 100
+}
+
+fn denied(service: &Service) -> u64 {
+    rejected(service, Rejection::SourceLimit) + rejected(service, Rejection::NotAllowed)
+}
+
+/// The connections that have passed the rules for clients' addresses.
+fn sessions(service: &Service) -> u64 {
+    service
+        .connections_total
+        .unwrap_or(0)
+        .saturating_sub(denied(service))
+}
+
 fn failures(server: &Backend) -> u64 {
     server.traffic().connect_failures.iter().sum()
 }
 
 fn client_aborts(server: &Backend) -> u64 {
     server.traffic().endings[Ending::ClientReset as usize]
-}
-
-fn response_errors(server: &Backend) -> u64 {
-    let endings = server.traffic().endings;
-    [Ending::BackendReset, Ending::ReplyTimeout, Ending::NoReply]
-        .iter()
-        .map(|ending| endings[*ending as usize])
-        .sum()
 }
 
 fn server_aborts(server: &Backend) -> u64 {

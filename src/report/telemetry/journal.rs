@@ -41,6 +41,7 @@ pub(super) fn entry(record: &Record) -> Vec<u8> {
 
 /// Adds `NAME=value`. A value with line breaks needs its length in front of it instead of `=`.
 fn add_field(entry: &mut Vec<u8>, name: &str, value: &str) {
+    let value = chinthe_config::printable_lines(value);
     entry.extend_from_slice(name.as_bytes());
     if value.contains('\n') {
         entry.push(b'\n');
@@ -105,7 +106,7 @@ mod tests {
     #[test]
     fn a_value_with_a_line_break_does_not_add_a_field() {
         let entry = entry(&record());
-        let wanted = b"MESSAGE=ha?2 is unreachable. member.dead member=\"ha\\n2\" term=4\nPRIORITY=4\nSYSLOG_IDENTIFIER=chinthe\n\
+        let wanted = b"MESSAGE=ha\\u000a2 is unreachable. member.dead member=\"ha\\n2\" term=4\nPRIORITY=4\nSYSLOG_IDENTIFIER=chinthe\n\
             CHINTHE_EVENT=member.dead\nCHINTHE_MEMBER\n\x04\0\0\0\0\0\0\0ha\n2\nCHINTHE_TERM=4\n";
         assert_eq!(entry, wanted, "{}", String::from_utf8_lossy(&entry));
     }

@@ -5,10 +5,9 @@
 //! `ip_address`. A VIP has no virtual router id here, so `vrid` is 0. Metrics of VRRP packets (TTL,
 //! address lists, priority 0, interval) are left out.
 
-use prometheus::IntCounterVec;
-
 use super::counters::Counters;
 use super::families::Families;
+use super::series::{Counter, SeriesSet};
 use crate::status::Status;
 use chinthe_core::{Verdict, VipState};
 
@@ -16,22 +15,19 @@ pub(super) fn add(
     families: &mut Families<'_>,
     status: &Status,
     counters: &Counters,
-    holds: &IntCounterVec,
+    holds: &SeriesSet<Counter, 2>,
 ) {
-    let messages = |direction| -> f64 {
-        let sum = |channel| {
-            counters
-                .peer_messages
-                .sum(&[("channel", channel), ("direction", direction)])
-        };
-        sum("advertisement") + sum("beacon")
+    let messages = |direction| -> u64 {
+        let count = |channel| counters.peer_messages.with([channel, direction]).get();
+        count("advertisement") + count("beacon")
     };
-    let rejected = |reasons: &[&str]| -> f64 {
-        let labels = |reason| [("channel", "advertisement"), ("reason", reason)];
-        reasons
-            .iter()
-            .map(|reason| counters.peer_messages_rejected.sum(&labels(reason)))
-            .sum()
+    let rejected = |reasons: &[&str]| -> u64 {
+        let series = |reason| {
+            counters
+                .peer_messages_rejected
+                .with(["advertisement", reason])
+        };
+        reasons.iter().map(|reason| series(reason).get()).sum()
     };
     let sent = messages("out");
     let received = messages("in");
@@ -65,8 +61,8 @@ pub(super) fn add(
                 "State of the VIP: 0 starting, 1 backup, 2 master, 3 fault.",
             );
         }
-        let [acquired, released] = ["acquired", "released"]
-            .map(|change| holds.with_label_values(&[&*vip.name, change]).get());
+        let [acquired, released] =
+            ["acquired", "released"].map(|change| holds.with([&vip.name, change]).get());
         families.add_all(
             &labels,
             &[

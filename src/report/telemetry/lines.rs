@@ -60,7 +60,7 @@ impl Lines {
             return syslog.send(&record(message, fields));
         }
         if self.log.format == Format::Journald {
-            return self.log.write(&record(message, fields));
+            return self.log.write_frequent(&record(message, fields));
         }
         let before = self.buffer.len();
         if before == 0 {
@@ -86,6 +86,11 @@ impl Lines {
         if !self.buffer.is_empty() {
             self.write(self.buffer.len());
         }
+    }
+
+    /// Counts lines that were dropped before they got here.
+    pub fn count_dropped(&self, lines: u64) {
+        self.log.count_dropped(lines);
     }
 
     fn read_clock(&mut self) {

@@ -226,15 +226,19 @@ impl LineWriter {
         self.lines.push(self.render(record));
     }
 
+    /// Like [`write`](Self::write), for a line that must not displace events.
+    pub(super) fn write_frequent(&self, record: &Record) {
+        self.lines.push_frequent(self.render(record));
+    }
+
+    pub(super) fn count_dropped(&self, lines: u64) {
+        self.lines.count_dropped(lines);
+    }
+
     fn render(&self, record: &Record) -> Vec<u8> {
         match self.format {
             Format::Journald => journal::entry(record),
-            Format::Json => {
-                let mut line = serde_json::to_vec(&record.document())
-                    .expect("text and numbers can be written as JSON");
-                line.push(b'\n');
-                line
-            }
+            Format::Json => (chinthe_config::printable(&record.json()) + "\n").into_bytes(),
             Format::Auto | Format::Text => (record.line(self.colour) + "\n").into_bytes(),
         }
     }

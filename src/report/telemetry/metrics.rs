@@ -1,20 +1,17 @@
 //! The metrics of this node: the driver's counters, the process, and the values of the status.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use prometheus::core::Collector;
-use prometheus::process_collector::ProcessCollector;
-use prometheus::{IntCounterVec, Opts};
-use rustix::time::{ClockId, clock_gettime};
 
 use super::backend_counters::HealthCounters;
 use super::counters::Counters;
 use super::exemplars::Exemplars;
 use super::families::{Families, MetricsFormat, Value as _};
-use super::process::DaemonCounters;
+use super::process::{DaemonCounters, Process};
+use super::series::{Counter, SeriesSet, lock};
 use super::trace_id::FailoverTrace;
 use super::{haproxy, keepalived, status_metrics, takeovers};
 use crate::status::Status;
@@ -36,8 +33,8 @@ pub struct Metrics {
     /// What the driver counts.
     pub counters: Counters,
     /// How often this node has acquired and released each VIP: only `keepalived_compat` shows it.
-    holds: IntCounterVec,
-    process: Arc<ProcessCollector>,
+    holds: SeriesSet<Counter, 2>,
+    process: Process,
     exemplars: Arc<Mutex<Exemplars>>,
     backends: BTreeMap<BackendId, Arc<HealthCounters>>,
     vips: Vec<String>,
@@ -48,12 +45,10 @@ pub struct Metrics {
 impl Metrics {
     /// Creates the metrics with all series at zero. `config_digest` is in hexadecimal digits.
     pub fn new(config: &Config, config_digest: &str) -> Self {
-        let holds = Opts::new("holds", "Not shown under this name.");
         let metrics = Self {
-            holds: IntCounterVec::new(holds, &["vip", "change"])
-                .expect("name and labels are valid"),
+            holds: SeriesSet::new(0),
             counters: Counters::new(),
-            process: Arc::new(ProcessCollector::for_self()),
+            process: Process::new(),
             exemplars: Arc::default(),
             backends: BTreeMap::new(),
             vips: Vec::new(),
@@ -137,7 +132,7 @@ impl Metrics {
             .iter()
             .filter(|(state, _)| **state == VipState::Active)
         {
-            self.holds.with_label_values(&[vip, change]).inc();
+            self.holds.with([vip, change]).inc();
         }
         if let Some(phases) = phases {
             for (phase, duration) in [
@@ -162,7 +157,7 @@ impl Metrics {
             .failover_duration
             .with([vip, phase])
             .observe(duration.as_secs_f64());
-        self.exemplars().add(
+        lock(&self.exemplars).add(
             &["chinthe_failover_duration_seconds", vip, phase],
             duration,
             trace,
@@ -177,17 +172,11 @@ impl Metrics {
         duration: Duration,
         trace: FailoverTrace,
     ) {
-        self.exemplars().add(
+        lock(&self.exemplars).add(
             &["chinthe_service_connect_duration_seconds", service],
             duration,
             trace,
         );
-    }
-
-    fn exemplars(&self) -> MutexGuard<'_, Exemplars> {
-        self.exemplars
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The counters of a configured backend.
@@ -217,31 +206,13 @@ impl Metrics {
             Detail::Holder => holds_vip || HEALTH_CHECKS.contains(&name),
             Detail::Aggregate => false,
         };
-        let mut families = Families::new(format, &is_shown, &self.exemplars());
+        let mut families = Families::new(format, &is_shown, &lock(&self.exemplars));
         self.collect(status, daemon, &mut families);
         families.into_text()
     }
 
     fn collect(&self, status: &Status, daemon: &DaemonCounters, families: &mut Families<'_>) {
-        let process = self.process.collect();
-        for family in &process {
-            if family.name() == "process_cpu_seconds_total" {
-                // The `prometheus` crate's collector counts whole seconds only, so read the CPU
-                // time here.
-                let time = clock_gettime(ClockId::ProcessCPUTime);
-                families.add(
-                    family.name(),
-                    &[],
-                    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9,
-                    family.help(),
-                );
-            } else {
-                family
-                    .get_metric()
-                    .iter()
-                    .for_each(|metric| families.add_collected(family, &[], metric));
-            }
-        }
+        self.process.add_to(families);
         families.add(
             "chinthe_config_info",
             &[("sha256", &self.config_digest)],
@@ -255,7 +226,7 @@ impl Metrics {
         status_metrics::add(families, status, daemon);
         takeovers::add(families, &status.vips, &daemon.events, Timestamp::now());
         if self.options.haproxy_compat {
-            haproxy::add(families, status, daemon, &self.backends, &process);
+            haproxy::add(families, status, daemon, &self.backends, &self.process);
         }
         if self.options.keepalived_compat {
             keepalived::add(families, status, &self.counters, &self.holds);

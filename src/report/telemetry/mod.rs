@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   driver ──> Metrics.counters ─┐
-//!   Status ──> status_metrics ───┴─> /metrics
+//!   Status ──> status_metrics ───┴─> Families ──> /metrics
 //!   anywhere ──> Event::…{}.emit() ──> log, timeline
 //!   driver ──> Tracing ──> OpenTelemetry collector
 //! ```
@@ -33,6 +33,7 @@ pub mod log;
 pub mod metrics;
 mod process;
 pub mod record;
+mod series;
 pub mod spans;
 mod status_metrics;
 pub mod syslog;

@@ -9,6 +9,7 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
 use super::event::{EVENTS, EventDescription, NODE};
+use chinthe_config::printable;
 
 /// One record of the log.
 #[derive(Debug, Clone, PartialEq)]
@@ -139,9 +140,7 @@ impl Record {
         for (name, value) in &self.fields {
             write!(summary, " {name}={value}").expect("a String accepts all text");
         }
-        // Replace control characters: names come from other machines, and could contain a
-        // terminal's escape sequences.
-        summary.replace(char::is_control, "?")
+        printable(&summary)
     }
 
     /// The event's sentence. `None` for a message, and for an event of another version.
@@ -243,8 +242,8 @@ mod tests {
     fn a_line_has_the_sentence_and_the_fields_and_no_control_characters() {
         assert_eq!(
             record().line(false),
-            "2026-11-22T17:38:12.500000Z  INFO ha?2??\" (192.0.2.2) has joined. \
-             member.joined member=\"ha\\u001b2\\n?\\\"\" address=\"192.0.2.2\" more=3 late_ms=0.25"
+            "2026-11-22T17:38:12.500000Z  INFO ha\\u001b2\\u000a\\u009b\" (192.0.2.2) has joined. \
+             member.joined member=\"ha\\u001b2\\n\\u009b\\\"\" address=\"192.0.2.2\" more=3 late_ms=0.25"
         );
     }
 

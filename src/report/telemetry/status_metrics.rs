@@ -14,6 +14,7 @@ use crate::status::{
 use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 use chinthe_proxy::{
     CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, FIRST_BYTE_BOUNDS, Histogram,
+    QUEUE_DURATION_BOUNDS,
 };
 
 pub(super) fn add(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounters) {
@@ -26,6 +27,7 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status, daemon: &DaemonC
     }
     for service in status.services.iter().filter(|service| service.enabled) {
         add_service(families, service, status.proxy.connections_limit);
+        add_limit_near(families, service, status);
         for backend in &service.backends {
             add_backend(families, service, backend, &status.node);
         }
@@ -130,7 +132,7 @@ fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounter
             (
                 "chinthe_log_lines_dropped_total",
                 &daemon.log_lines_dropped,
-                "Log lines dropped because standard error was blocked.",
+                "Log lines dropped because the log could not take them fast enough, also those of connections.",
             ),
             (
                 "chinthe_events_dropped_total",
@@ -186,6 +188,21 @@ fn add_own_problems(families: &mut Families<'_>, status: &Status) {
         families.add("chinthe_node_problems", &labels, count,
             "Problems that this node has found itself, without notes. The subject is a node, VIP, service, backend or check. No series without a problem.");
     }
+}
+
+/// Adds the note `limit_near` of a service, because `chinthe_node_problems` has no notes.
+fn add_limit_near(families: &mut Families<'_>, service: &Service, status: &Status) {
+    let subject = SubjectKind::Service.named(&service.name);
+    let is_near = status.reports().any(|problem| {
+        let is_own = problem.nodes.is_empty() || problem.nodes.contains(&status.node);
+        problem.kind == ProblemKind::LimitNear && problem.subject == subject && is_own
+    });
+    families.add(
+        "chinthe_service_limit_near",
+        &[("service", &*service.name)],
+        is_near,
+        "Whether this node has the note `limit_near` for the service or for its backends.",
+    );
 }
 
 fn add_outages(families: &mut Families<'_>, status: &Status) {
@@ -393,6 +410,9 @@ fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64
              Unavailable ones have another role than a check with `tests_role` asks for, while another one serves.");
     }
     for (reason, connections) in traffic.rejected.named() {
+        if reason == "server_name" && connections == 0 && service.server_names.is_empty() {
+            continue;
+        }
         families.add(
             "chinthe_service_connections_rejected_total",
             &[name, ("reason", reason)],
@@ -470,6 +490,15 @@ fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64
         families.add_durations("chinthe_service_first_byte_seconds", &[name], &FIRST_BYTE_BOUNDS, &traffic.first_byte,
             "Time from a client's request, or else from the connect, to the backend's first byte. Only for proxied TCP.");
     }
+    // Most services never have a queue, and each histogram adds a kilobyte to a scrape.
+    let has_limit = service
+        .backends
+        .iter()
+        .any(|backend| backend.connections_limit.is_some());
+    if service.is_relayed && (has_limit || traffic.queue_duration.count() > 0) {
+        families.add_durations("chinthe_service_queue_duration_seconds", &[name], &QUEUE_DURATION_BOUNDS, &traffic.queue_duration,
+            "Time that clients have waited for a place at a backend, served or not. Clients that didn't wait are not counted. Only for proxied TCP, if a backend has a limit or a client has waited.");
+    }
 }
 
 fn state_of(backend: &Backend, is_served: bool) -> &'static str {
@@ -519,7 +548,11 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
             "Members by their verdict on the backend, this node included.",
         );
     }
-    for endpoint in &backend.endpoints {
+    for endpoint in backend
+        .endpoints
+        .iter()
+        .filter(|endpoint| !endpoint.is_removed)
+    {
         families.add(
             "chinthe_backend_address_up",
             &with("address", &endpoint.address),

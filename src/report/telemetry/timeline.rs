@@ -16,7 +16,9 @@ const LONGEST_DELAY: SignedDuration = SignedDuration::from_secs(15);
 /// A line with more nodes than this has their number instead of their names.
 const MAX_NAMES: usize = 6;
 /// The fields that tell what an event is about.
-const SUBJECT_FIELDS: [&str; 6] = ["service", "backend", "check", "member", "vip", "kind"];
+const SUBJECT_FIELDS: [&str; 7] = [
+    "service", "backend", "check", "member", "vip", "kind", "target",
+];
 
 /// One event, or equal events of several nodes.
 #[derive(Debug, Clone, PartialEq)]
@@ -69,7 +71,7 @@ pub fn lines(records: impl IntoIterator<Item = Record>, cluster: &[String]) -> V
 fn is_action(record: &Record) -> bool {
     matches!(
         record.name(),
-        "node.started" | "override.set" | "vip.released" | "vip.acquired"
+        "node.started" | "node.upgraded" | "override.set" | "vip.released" | "vip.acquired"
     )
 }
 
@@ -78,6 +80,7 @@ fn subject(record: &Record) -> String {
     let state = match record.name() {
         "backend.up" | "backend.down" | "backend.unknown" => "health",
         "check.up" | "check.down" => "check",
+        "config.reloaded" | "config.reload_failed" => "config",
         name if name.starts_with("member.") => "member",
         name => name,
     };
@@ -130,8 +133,7 @@ impl Line {
         let nodes = self.nodes();
         let name = self.record.name();
         let sentence = self.sentence().replace('`', "");
-        // Text from other machines could contain a terminal's escape sequences.
-        let text = format!("{nodes:9} {name:17} {sentence}").replace(char::is_control, "?");
+        let text = chinthe_config::printable(&format!("{nodes:9} {name:17} {sentence}"));
         self.record.with_time_and_level(&text, colour)
     }
 }
@@ -189,6 +191,19 @@ mod tests {
     }
 
     #[test]
+    fn a_reload_is_not_moved_before_a_failed_one_or_before_an_upgrade() {
+        for between in ["config.reload_failed", "node.upgraded"] {
+            let reloaded = "config.reloaded";
+            let lines = texts(&[
+                (0, "ha2", reloaded),
+                (1, "ha1", between),
+                (2, "ha1", reloaded),
+            ]);
+            assert_eq!(lines.len(), 3, "{lines:?}");
+        }
+    }
+
+    #[test]
     fn the_reports_of_a_dead_member_are_one_line_despite_its_takeover() {
         let dead = "member.dead";
         assert_eq!(
@@ -208,7 +223,7 @@ mod tests {
     fn an_unknown_event_has_its_fields_and_no_control_characters() {
         let lines = texts(&[(0, "ha\u{1b}1", "moon\u{9b}full")]);
         assert!(
-            lines[0].starts_with(r#"ha?1 moon?full {"service":"web","#),
+            lines[0].starts_with(r#"ha\u001b1 moon\u009bfull {"service":"web","#),
             "{lines:?}"
         );
     }

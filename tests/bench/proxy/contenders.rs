@@ -212,6 +212,62 @@ impl Running {
         Self::spawn(contender, address, command, &directory)
     }
 
+    /// Starts haproxy, nginx or chinthe with one thread. Only TLS clients with `name` get a backend.
+    pub(crate) fn start_by_name(
+        contender: Contender,
+        name: &str,
+        backends: &[SocketAddr],
+        directory: &Path,
+    ) -> Result<Self> {
+        let address = free_address()?;
+        let directory = directory.join(contender.name());
+        fs::create_dir_all(&directory)?;
+        let replace = |file: &str, old: &str, new: &str| {
+            let file = directory.join(file);
+            fs::write(&file, fs::read_to_string(&file)?.replace(old, new))
+        };
+        let command = match contender {
+            Contender::Haproxy => {
+                let command = haproxy(contender, &[], 1, address, backends, &directory)?;
+                let rules = format!(
+                    "frontend tls\n bind {address}\n tcp-request inspect-delay 5s\n tcp-request content accept if {{ req.ssl_hello_type 1 }}\n \
+                     use_backend web if {{ req.ssl_sni -i {name} }}\nbackend web"
+                );
+                replace(
+                    "haproxy.cfg",
+                    &format!("listen web\n    bind {address}"),
+                    &rules,
+                )?;
+                command
+            }
+            Contender::Nginx => {
+                let command = nginx(
+                    ["", "", "tcp_nodelay on; ssl_preread on;"],
+                    1,
+                    address,
+                    backends,
+                    &directory,
+                )?;
+                replace(
+                    "nginx.conf",
+                    "stream {",
+                    &format!("stream {{ map $ssl_preread_server_name $site {{ {name} web; }}"),
+                )?;
+                replace("nginx.conf", "proxy_pass web", "proxy_pass $site")?;
+                command
+            }
+            _ => chinthe(
+                ["", &format!("server_names = ['{name}']")],
+                1,
+                1,
+                address,
+                backends,
+                &directory,
+            )?,
+        };
+        Self::spawn(contender, address, command, &directory)
+    }
+
     /// Starts nginx or chinthe as a proxy for UDP. nginx gets the configuration that is fastest for
     /// `job`.
     pub(crate) fn start_udp(
@@ -396,19 +452,23 @@ pub(crate) fn wait_until_up(
 ) -> Result<()> {
     for running in all {
         let address = running.address;
-        running.wait_until(|| serves(address, &mut turn), directory)?;
+        running.wait_until(|| serves(address, &[b'?'; REQUEST], &mut turn), directory)?;
     }
     Ok(())
 }
 
 /// Whether a request gets an answer.
-fn serves(address: SocketAddr, turn: &mut impl FnMut() -> Result<()>) -> Result<bool> {
+pub(crate) fn serves(
+    address: SocketAddr,
+    request: &[u8],
+    turn: &mut impl FnMut() -> Result<()>,
+) -> Result<bool> {
     turn()?;
     let Ok(mut client) = TcpStream::connect_timeout(&address, Duration::from_secs(1)) else {
         return Ok(false);
     };
     client.set_read_timeout(Some(Duration::from_millis(10)))?;
-    if client.write_all(&[b'?'; REQUEST]).is_err() {
+    if client.write_all(request).is_err() {
         return Ok(false);
     }
     let mut received = 0;
@@ -565,6 +625,7 @@ fn run_chinthe(node: &str, config: &str, directory: &Path) -> Result<Command> {
     fs::write(&file, config)?;
     let mut command = Command::new(env!("CARGO_BIN_EXE_chinthe"));
     command.args(["run", "--node", node, "--config"]).arg(file);
+    command.env("STATE_DIRECTORY", directory.join("state"));
     Ok(command)
 }
 

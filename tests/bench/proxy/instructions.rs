@@ -217,6 +217,7 @@ pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
         .context("no IP address")?;
     let minute = Duration::from_secs(60);
     let plan = Plan {
+        routes: Vec::new(),
         services: vec![ServicePlan {
             id: SERVICE,
             max_connections: None,
@@ -224,6 +225,7 @@ pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
             deny: [].into(),
             accept_proxy: [].into(),
             keep_port: false,
+            replies: true,
             keepalive: None,
             logged: None,
             source_limits: SourceLimits::default(),
@@ -231,6 +233,8 @@ pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
                 connect: minute,
                 client: minute,
                 server: minute,
+                client_before_data: None,
+                server_before_data: None,
                 queue: minute,
             },
             backends: vec![BACKEND],

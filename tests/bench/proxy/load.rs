@@ -95,6 +95,8 @@ pub(crate) struct Load {
     running: bool,
     failure: Option<String>,
     seen: Seen,
+    /// What each client sends.
+    pub(crate) request: Vec<u8>,
     buffer: Vec<u8>,
     discarded: Vec<u8>,
 }
@@ -149,6 +151,7 @@ impl Load {
             running: false,
             failure: None,
             seen: Seen::default(),
+            request: vec![b'?'; REQUEST],
             buffer: vec![b'.'; BUFFER],
             discarded: vec![0; DISCARDED],
         })
@@ -358,8 +361,8 @@ impl Load {
         let Some(end) = &mut self.ends[index] else {
             return Ok(());
         };
-        match rustix::net::send(&end.socket, &self.buffer[..REQUEST], SendFlags::NOSIGNAL) {
-            Ok(REQUEST) => {
+        match rustix::net::send(&end.socket, &self.request, SendFlags::NOSIGNAL) {
+            Ok(sent) if sent == self.request.len() => {
                 end.unsent = false;
                 if self.job != Job::Connections {
                     end.started = Instant::now();
@@ -414,8 +417,8 @@ impl Load {
             Ok((_, count)) if count > 0 => {
                 end.received += count;
                 // A download is its own answer. It may have filled the socket before the request arrives.
-                if end.received >= REQUEST && self.job != Job::Down {
-                    end.received -= REQUEST;
+                if end.received >= self.request.len() && self.job != Job::Down {
+                    end.received -= self.request.len();
                     let sent =
                         rustix::net::send(&end.socket, &self.buffer[..ANSWER], SendFlags::NOSIGNAL);
                     if sent != Ok(ANSWER) && self.running {

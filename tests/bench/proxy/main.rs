@@ -20,16 +20,20 @@ mod instructions;
 mod kernel;
 mod load;
 mod local_ports;
+#[path = "../../e2e/support/mixed_traffic.rs"]
+mod mixed_traffic;
 mod paths;
 mod picture;
 mod process;
 mod queue;
 mod report;
 mod scale;
+mod server_names;
 mod sustained;
 #[path = "../../e2e/support/tls.rs"]
 mod tls;
 mod udp;
+mod upgrade;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -164,6 +168,12 @@ struct Options {
     /// `--seconds`.
     #[arg(long)]
     queue: bool,
+    /// Only compare new connections by the TLS server name with haproxy and nginx.
+    #[arg(long)]
+    server_names: bool,
+    /// Only measure how long connections stand still in an upgrade, in network namespaces.
+    #[arg(long)]
+    upgrade: bool,
     /// Only measure load that lasts, in network namespaces. A run has nine intervals of ten times
     /// `--seconds`. The variable `CHINTHE_PROGRAM` names another build of chinthe.
     #[arg(long)]
@@ -212,6 +222,7 @@ fn main() -> Result<()> {
         || options.record_instructions
         || options.paths
         || options.scale
+        || options.upgrade
         || options.costs);
     if has_peers {
         contenders::prefer_current_haproxy()?;
@@ -240,6 +251,12 @@ fn main() -> Result<()> {
     }
     if options.instructions || options.record_instructions {
         return instructions::main(options.record_instructions, tempfile::tempdir()?.path());
+    }
+    if options.upgrade {
+        return upgrade::main(&options);
+    }
+    if options.server_names {
+        return server_names::main(&options);
     }
     if options.queue {
         return queue::main(&options);

@@ -333,7 +333,9 @@ fn a_closed_cluster_port_of_the_holder_ends_no_connection(sandbox: Sandbox) -> O
     let mut ready = cluster.ha(2).command();
     let error = ready.args(["ready", "web/web1"]).exit_with(&[1])?;
     assert!(error.contains("7780/udp"), "{error}");
-    cluster.tell(2, "drain --node ha2")?;
+    let mut drain = cluster.ha(2).command();
+    let error = drain.args(["drain", "--node", "ha2"]).exit_with(&[1])?;
+    assert!(error.contains("`ha1` has not confirmed"), "{error}");
     cluster.await_shares(&[1, 3])?;
     open.extend(cluster.connect(60)?);
     echo(&open)
@@ -626,10 +628,21 @@ fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(
     }
     ha2.kill9_both()?;
     cluster.await_shares(&[1, 3])?;
+    // A stop waits 30 s for an open connection. The clients have none, but a path check that a hang
+    // has interrupted may have left one.
+    let mut stop_time = Duration::ZERO;
+    for service in ["web", "sessions", "echo"] {
+        if cluster.count("active", service, &[1])? != [0] {
+            stop_time = Duration::from_secs(30);
+        }
+    }
     ha1.terminate()?;
     cluster.await_shares(&[3])?;
     cluster.connect(10)?;
-    ha1.wait_exit(WAIT_TIMEOUT)?;
+    ha1.wait_exit(stop_time + WAIT_TIMEOUT).map_err(|error| {
+        let sockets = ha1.machine().command("ss").arg("-Htun").succeed();
+        format!("{error}, with the sockets {sockets:?}")
+    })?;
     for node in [ha1, ha2] {
         lab.wait_for("the VIP to be gone", WAIT_TIMEOUT, || {
             !cluster::has_address(node.machine(), cluster.vip[0])

@@ -2,16 +2,17 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{
     ClientPlan, ConfigSource, Machine, Node, SESSIONS_PORT, Sandbox, Sessions, TARGET, TARGET_IPV6,
+    holds_within,
 };
 
 use crate::election::client_network;
 use crate::support::cluster::{self, Cluster, FAILOVER, VIP, WAIT_TIMEOUT};
-use crate::support::echo::assert_all_survive;
+use crate::support::echo::{ask_within, assert_all_survive, listen_on, serve_echo};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
@@ -24,7 +25,13 @@ pub(super) const TESTS: &[Test] = &[
         .long(),
     test_fn!(open_connections_continue_while_the_vip_moves_there_and_back).rewrites_packets(),
     test_fn!(a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice).rewrites_packets(),
+    test_fn!(a_former_holder_does_not_list_the_vip_and_falls_silent_when_all_its_processes_die)
+        .rewrites_packets()
+        .long(),
     test_fn!(connections_that_outlive_their_time_are_closed).rewrites_packets(),
+    test_fn!(only_own_clients_that_miss_the_holder_count_towards_the_end_of_the_draining)
+        .rewrites_packets()
+        .long(),
     test_fn!(connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip)
         .rewrites_packets()
         .long(),
@@ -32,6 +39,12 @@ pub(super) const TESTS: &[Test] = &[
         .rewrites_packets()
         .long(),
     test_fn!(connections_continue_if_the_vip_is_on_another_network_than_the_nodes)
+        .rewrites_packets()
+        .long(),
+    test_fn!(connections_outlast_an_outage_of_all_nodes_also_if_the_backup_returns_first)
+        .rewrites_packets()
+        .long(),
+    test_fn!(a_new_guard_removes_the_next_hop_that_its_predecessor_has_left)
         .rewrites_packets()
         .long(),
     test_fn!(nothing_is_left_when_the_new_or_the_old_holder_dies)
@@ -69,7 +82,7 @@ fn kept(node: &Node) -> f64 {
         .unwrap_or_default()
 }
 
-/// The VIP's addresses on the loopback interface, and the rules and routes for moved connections.
+/// The anchors and local routes of hidden VIPs, and the rules and routes for moved connections.
 fn leftovers(machine: &Machine) -> String {
     let run = |program: &str, words: &[&str]| {
         machine
@@ -78,10 +91,16 @@ fn leftovers(machine: &Machine) -> String {
             .succeed()
             .expect("it works")
     };
-    let addresses = run("ip", &["-oneline", "address", "show", "dev", "lo"]);
-    let addresses = addresses
-        .lines()
-        .filter(|line| line.contains(&VIP.to_string()));
+    let addresses = run(
+        "ip",
+        &["-oneline", "address", "show", "scope", "host", "dynamic"],
+    ) + &run(
+        "ip",
+        &[
+            "route", "show", "table", "all", "proto", "199", "type", "local",
+        ],
+    );
+    let addresses = addresses.lines();
     let tables = run("nft", &["list", "tables"]);
     let tables = tables.lines().filter(|line| {
         ["table arp", "table ip ", "table ip6"]
@@ -90,7 +109,10 @@ fn leftovers(machine: &Machine) -> String {
     });
     let routes = run("ip", &["route"]);
     let routes = routes.lines().filter(|line| line.starts_with("254."));
+    let rules = run("ip", &["rule"]);
+    let rules = rules.lines().filter(|line| line.contains(&VIP.to_string()));
     addresses
+        .chain(rules)
         .chain(tables)
         .chain(routes)
         .collect::<Vec<_>>()
@@ -151,10 +173,20 @@ fn a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice(sandbox: S
 
     cluster.moves_to("ha1", |_| ha1.start())?;
     let sessions = cluster.lab.sessions(CONNECTIONS)?;
+    let client = cluster.lab.machine("client")?.namespace();
+    let mut waiting = client.within(|| TcpStream::connect((VIP, 80)))?;
+    waiting.write_all(b"GET")?;
     cluster.moves_to("ha2", |_| ha1.terminate())?;
+    // Two signals in quick succession count as one.
+    assert!(!holds_within(Duration::from_secs(1), || ha1
+        .daemon()
+        .is_err()));
     ha1.terminate()?;
     ha1.wait_exit(WAIT_TIMEOUT)?;
     assert!(sessions.finish().survived < CONNECTIONS);
+    waiting.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    let end = waiting.read(&mut [0]).map_err(|error| error.kind());
+    assert_eq!(end, Err(std::io::ErrorKind::ConnectionReset));
     Ok(())
 }
 
@@ -172,6 +204,63 @@ fn connections_that_outlive_their_time_are_closed(sandbox: Sandbox) -> Outcome {
     cluster.wait_for("ha1 to count them", || kept(ha1) >= CONNECTIONS as f64)?;
     cluster.wait_for("nothing to be left", || leftovers(ha1.machine()).is_empty())?;
     assert!(sessions.finish().survived < CONNECTIONS);
+    let cut = ha1.metric("chinthe_vip_connections_cut_total{vip=\"vi_1\"}")?;
+    assert_eq!(cut, Some(CONNECTIONS as f64));
+    let event = format!("{CONNECTIONS} in all: their drain_timeout is over");
+    let events = ha1.command().arg("events").succeed()?;
+    assert!(events.replace('`', "").contains(&event), "{events}");
+    Ok(())
+}
+
+/// The end comes only after 5 minutes, which the core's tests cover. So this reads the core's inputs.
+fn only_own_clients_that_miss_the_holder_count_towards_the_end_of_the_draining(
+    sandbox: Sandbox,
+) -> Outcome {
+    let plan = cluster::default_cluster(sandbox).config(ConfigSource::Proxied);
+    let cluster = Cluster::of(plan.environment("CHINTHE_LOG", "trace"))?;
+    let ha1 = cluster.node("ha1")?;
+    serve_echo(listen_on(
+        cluster.lab.machine("web1")?,
+        (Ipv4Addr::UNSPECIFIED, 5000),
+    )?);
+    let backend = "backend = [{ name = 'web1', address = '192.168.56.11:5000' }]";
+    let services = format!(
+        "[[service]]\nname = 'proxied'\nlisten = ['0.0.0.0:81', '[::]:81']\n{backend}\n\
+         [[service]]\nname = 'forwarded'\nlisten = ['0.0.0.0:82']\nforward = 'kernel'\n{backend}\n"
+    );
+    for node in cluster.lab.nodes() {
+        let script = "nft delete table inet firewall; sysctl -q net.ipv4.ip_forward=1";
+        node.machine()
+            .command("sh")
+            .args(["-ec", script])
+            .succeed()?;
+        change(node, &format!("{}{services}", file(node)?))?;
+    }
+    let sessions = cluster.lab.sessions(CONNECTIONS)?;
+    cluster.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    cluster.wait_for("the route to the holder", || {
+        leftovers(ha1.machine()).contains("iif lo")
+    })?;
+    let is_served = |address: SocketAddr| {
+        let connect = || TcpStream::connect_timeout(&address, Duration::from_secs(1));
+        let stream = ha1.machine().namespace().within(connect);
+        stream.is_ok_and(|stream| ask_within(&stream, WAIT_TIMEOUT).is_ok())
+    };
+    for port in [81, 82] {
+        cluster.wait_for(&format!("a reply at port {port}"), || {
+            is_served((VIP, port).into())
+        })?;
+    }
+    let count = |input| ha1.log_text().matches(input).count();
+    let counts = count("ConnectionsCounted");
+    // The first second has ten counts, and each later one has one.
+    cluster.wait_for("further counts", || {
+        count("ConnectionsCounted") > counts.max(10) + 2
+    })?;
+    assert_eq!(count("OwnClientStayed"), 0);
+    assert!(is_served((TARGET_IPV6, 81).into()));
+    cluster.wait_for("the client to count", || count("OwnClientStayed") > 0)?;
+    assert_all_survive(sessions);
     Ok(())
 }
 
@@ -292,6 +381,64 @@ fn connections_continue_if_the_vip_is_on_another_network_than_the_nodes(
     })?;
     assert_is_answered(open)?;
     assert_eq!(client.tally(began).failed(), 0);
+    Ok(())
+}
+
+fn connections_outlast_an_outage_of_all_nodes_also_if_the_backup_returns_first(
+    sandbox: Sandbox,
+) -> Outcome {
+    let service = "[[service]]\nname = 'echo'\nlisten = ['0.0.0.0:82']\ncheck = { type = 'none' }\n\
+                   backend = [{ name = 'a', address = '192.168.56.11:9001' }]\n";
+    // The second node has this long to return, and the kernel can report a carrier a second late.
+    let file = cluster::DEFAULT_CONFIG.with_options("cluster", "hang_timeout = '6s'") + service;
+    let cluster = Cluster::of(cluster::with_file(sandbox, file))?;
+    serve_echo(listen_on(
+        cluster.lab.machine("web1")?,
+        (Ipv4Addr::UNSPECIFIED, 9001),
+    )?);
+    let ha1 = cluster.lab.machine("ha1")?;
+    let ha2 = cluster.lab.machine("ha2")?;
+    let client = cluster.lab.machine("client")?.namespace();
+    let mut open = client.within(|| TcpStream::connect((VIP, 82)))?;
+    open.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    let mut echo = || {
+        open.write_all(b"?")
+            .and_then(|()| open.read_exact(&mut [0]))
+    };
+    echo()?;
+    ha2.unplug()?;
+    ha1.unplug()?;
+    // That takes `hang_timeout`, so the outage is no pause.
+    cluster.wait_for("ha1 to give its addresses up", || {
+        !cluster::has_vip(ha1) && leftovers(ha1).is_empty()
+    })?;
+    ha2.plug()?;
+    cluster.wait_for("ha2 to take the VIP", || cluster::has_vip(ha2))?;
+    ha1.plug()?;
+    cluster.await_holder("ha1", WAIT_TIMEOUT)?;
+    Ok(echo()?)
+}
+
+fn a_new_guard_removes_the_next_hop_that_its_predecessor_has_left(sandbox: Sandbox) -> Outcome {
+    let cluster = start(sandbox)?;
+    let ha2 = cluster.node("ha2")?;
+    let sessions = cluster.lab.sessions(CONNECTIONS)?;
+    cluster.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    cluster.wait_for("the next hop", || leftovers(ha2.machine()).contains("254."))?;
+    let ip = || ha2.machine().command("ip");
+    let route = ip()
+        .args(["route", "show", "root", "254.0.0.0/8"])
+        .succeed()?;
+    assert_all_survive(sessions);
+    let is_clean = || leftovers(ha2.machine()).is_empty();
+    cluster.wait_for("the draining to end", is_clean)?;
+
+    // A guard leaves this route if it ends within a second after the draining.
+    ip().args(["route", "add"])
+        .args(route.split_whitespace())
+        .succeed()?;
+    rustix::process::kill_process(ha2.guard()?, rustix::process::Signal::KILL)?;
+    cluster.wait_for("nothing to be left", is_clean)?;
     Ok(())
 }
 
@@ -483,5 +630,33 @@ fn assert_is_answered(mut open: TcpStream) -> Outcome {
     let mut answer = String::new();
     open.read_to_string(&mut answer)?;
     assert!(answer.contains("web"), "{answer}");
+    Ok(())
+}
+
+fn a_former_holder_does_not_list_the_vip_and_falls_silent_when_all_its_processes_die(
+    sandbox: Sandbox,
+) -> Outcome {
+    let cluster = start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let ip = |words: &str| ha1.machine().command("ip").args(words.split(' ')).succeed();
+    let sessions = [cluster.lab.sessions(CONNECTIONS)?];
+    cluster.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    await_progress(&cluster, &sessions)?;
+    assert!(cluster::has_vip(ha1.machine()));
+    let listing = ip("address")?;
+    assert!(
+        !listing.contains(&VIP.to_string()) && !listing.contains(&TARGET_IPV6.to_string()),
+        "{listing}"
+    );
+
+    ha1.kill9_both()?;
+    cluster
+        .lab
+        .wait_for("the local route to end", cluster::LEASE, || {
+            !cluster::has_vip(ha1.machine())
+        })?;
+    let routes = ip("-4 route show table all")?;
+    assert!(!routes.contains("proto 199"), "{routes}");
+    cluster.assert_one_answerer();
     Ok(())
 }

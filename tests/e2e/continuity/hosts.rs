@@ -2,7 +2,7 @@
 //! that the rows run side by side.
 //!
 //! With `CHINTHE_TABLE=keepalived` the nodes run keepalived and haproxy instead, and the tests only
-//! print the table. `tests/README.md` has both results.
+//! print the table. `tests/bench/README.md` has both results.
 
 use std::error::Error;
 use std::io::{self, ErrorKind, Read, Write};

@@ -109,7 +109,9 @@ fn a_connection_continues_after_a_power_off_with_the_file_of_the_guide(
         return Ok(());
     }
     let page = include_str!("../../../config/guide/connections.md");
-    let file = guide::block(page, "## Keep connections when a node dies", "toml");
+    let line = guide::block(page, "## Keep connections when a node dies", "toml");
+    let pair = guide::block(include_str!("../../../README.md"), "## Install", "toml");
+    let file = pair.with_options("service.0", line);
     let cluster = Cluster::of(cluster::with_file(sandbox, file))?;
     let client = cluster.lab.machine("client")?;
     let mut stream = client

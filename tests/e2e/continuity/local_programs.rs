@@ -23,6 +23,8 @@ use crate::support::reload::{INSTALLED, install, tell};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them)
         .rewrites_packets(),
+    test_fn!(a_program_on_the_former_holder_stays_connected_to_the_holder_through_an_upgrade)
+        .rewrites_packets(),
     test_fn!(they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies)
         .rewrites_packets()
         .long(),
@@ -261,6 +263,42 @@ fn they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them(
     cluster.await_only("ha1")
 }
 
+fn a_program_on_the_former_holder_stays_connected_to_the_holder_through_an_upgrade(
+    sandbox: Sandbox,
+) -> Outcome {
+    let cluster = Cluster::<Programs>::start(sandbox, 2, FIRST_PORT)?;
+    let ha1 = cluster.lab.node("ha1")?;
+    let old = cluster.connect("client", 1)?;
+    cluster.move_vip("ha2")?;
+    cluster.wait_for("the route to the holder", || {
+        let route = ha1
+            .machine()
+            .command("ip")
+            .args(["route", "get", &VIP.to_string()])
+            .succeed();
+        route.is_ok_and(|route| !route.starts_with("local"))
+    })?;
+    let [at_local_port, at_other_port, _] = &cluster.listeners[1];
+    let own = [
+        Connection::open(ha1.machine(), VIP.into(), at_local_port)?,
+        Connection::open(ha1.machine(), VIP.into(), at_other_port)?,
+    ];
+    let mut upgrade = ha1.command().arg("upgrade").spawn()?;
+    while upgrade.try_wait()?.is_none() {
+        assert_continue(&own);
+    }
+    assert!(upgrade.wait()?.success());
+    cluster.await_count("ha1", 2)?;
+    assert_continue(&own);
+    assert_continue(&old[..2]);
+
+    // The rules for these clients must not outlast the draining when the VIP returns.
+    cluster.move_vip("ha1")?;
+    assert_reset(&own);
+    assert_continue(&cluster.connect("ha1", 1)?);
+    Ok(())
+}
+
 fn they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies(sandbox: Sandbox) -> Outcome {
     let cluster =
         Cluster::<Programs>::start(sandbox, 2, &format!("{BOTH_PORTS}drain_timeout = '1s'"))?;
@@ -269,6 +307,9 @@ fn they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies(sandbox: Sandb
     cluster.move_vip("ha2")?;
     assert_reset(&open);
     cluster.await_only("ha2")?;
+    let ha1 = cluster.lab.node("ha1")?;
+    let cut = ha1.metric("chinthe_vip_connections_cut_total{vip=\"vi_1\"}")?;
+    assert_eq!(cut, Some(open.len() as f64));
 
     let ha2 = cluster.lab.node("ha2")?;
     fs::write(
@@ -299,15 +340,17 @@ fn a_failed_check_resets_only_those_at_other_ports_also_without_a_successor(
         assert_reset_on_both_ends(others);
         cluster.await_count(name, named.len())?;
         assert_continue(named);
-        // The program of a former primary gets no new client either.
-        let refusal = node
-            .machine()
-            .namespace()
-            .within(|| TcpStream::connect((VIP, ON_VIP)));
-        assert_eq!(
-            refusal.err().map(|error| error.kind()),
-            Some(ErrorKind::ConnectionRefused)
-        );
+        // The program of a former primary gets no new client either. One on its node is refused
+        // until the ring has the successor, and then reaches that.
+        let namespace = node.machine().namespace();
+        match namespace.within(|| TcpStream::connect((VIP, ON_VIP))) {
+            Ok(client) => {
+                assert_eq!(name, "ha1", "no successor is left");
+                let (_, from) = cluster.listeners[1][1].accept()?;
+                assert_eq!(from, client.local_addr()?);
+            }
+            Err(error) => assert_eq!(error.kind(), ErrorKind::ConnectionRefused),
+        }
     }
     cluster.await_all("no node to have the VIP", |node| !has_vip(node.machine()))
 }
@@ -579,6 +622,6 @@ fn the_routes_of_a_draining_vip_take_only_its_own_packets(sandbox: Sandbox) -> O
     );
     drop(open);
     cluster.await_only("ha2")?;
-    assert_eq!(ip("rule")?, rules);
-    Ok(())
+    let is_clean = || ip("rule").is_ok_and(|now| now == rules);
+    Ok(cluster.wait_for("the host's rules alone", is_clean)?)
 }

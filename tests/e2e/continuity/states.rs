@@ -84,6 +84,8 @@ struct State {
     /// What own clients get from services and `local_ports`, and at other ports.
     served: Reply,
     other: Reply,
+    /// The node's programs reach the holder by IPv4 instead, at all ports.
+    has_route_to_holder: bool,
 }
 
 const HOLDING: State = State {
@@ -91,18 +93,26 @@ const HOLDING: State = State {
     is_hidden: false,
     served: Reply::From(1),
     other: Reply::From(1),
+    has_route_to_holder: false,
 };
 const ABSENT: State = State {
     name: "Absent or Lost",
     is_hidden: false,
     served: Reply::From(2),
     other: Reply::From(2),
+    has_route_to_holder: false,
 };
 const HIDDEN: State = State {
-    name: "Serving or Draining",
+    name: "Serving",
     is_hidden: true,
     served: Reply::From(1),
     other: Reply::Refused,
+    has_route_to_holder: false,
+};
+const DRAINING: State = State {
+    name: "Draining",
+    has_route_to_holder: true,
+    ..HIDDEN
 };
 
 /// Connections of ha1 from the time of a hold.
@@ -260,7 +270,7 @@ impl Cluster<OwnSubnets> {
         Ok(open)
     }
 
-    fn connect_from_vip(&self) -> io::Result<Vec<TcpStream>> {
+    fn connect_from_vip(&self, vips: &[IpAddr]) -> io::Result<Vec<TcpStream>> {
         let connect = |(vip, server)| {
             let source = SocketAddr::new(vip, 0);
             let socket = Socket::new(Domain::for_address(source), Type::STREAM, None)?;
@@ -271,11 +281,11 @@ impl Cluster<OwnSubnets> {
         self.ha1()
             .machine()
             .namespace()
-            .within(|| VIPS.into_iter().zip(CLIENT).map(connect).collect())
+            .within(|| vips.iter().copied().zip(CLIENT).map(connect).collect())
     }
 
     fn open(&self) -> Result<Open> {
-        let mut lasting = self.connect_from_vip()?;
+        let mut lasting = self.connect_from_vip(&VIPS)?;
         lasting.extend(self.connect("client", LOCAL, 1, 64)?);
         lasting.extend(self.connect("client", SERVICE, 1, 64)?);
         let at_other_ports = self.connect("client", OTHER, 1, 64)?;
@@ -291,16 +301,22 @@ impl Cluster<OwnSubnets> {
             .flat_map(|from| VIPS.map(|vip| (from, vip)))
         {
             let machine = self.lab.machine(from)?;
+            let leaves = state.has_route_to_holder && from == "ha1" && vip.is_ipv4();
+            let expected = if leaves { &ABSENT } else { state };
             for port in served {
                 let reply = ask(machine, Type::STREAM, (vip, *port), WAIT_TIMEOUT)?;
                 assert_eq!(
-                    reply, state.served,
+                    reply, expected.served,
                     "{}: {from} to {vip}, {port}",
                     state.name
                 );
             }
             let replies = ask_other_ports(machine, vip, WAIT_TIMEOUT)?;
-            assert_eq!(replies, [state.other; 3], "{}: {from} to {vip}", state.name);
+            assert_eq!(
+                replies, [expected.other; 3],
+                "{}: {from} to {vip}",
+                state.name
+            );
         }
         Ok(())
     }
@@ -313,10 +329,13 @@ impl Cluster<OwnSubnets> {
         let ha1 = self.ha1().machine();
         let client = self.lab.machine("client")?;
         self.assert_own_clients(state, &[SERVICE, LOCAL])?;
-        if is_holding || is_hidden {
-            assert_continue(&self.connect_from_vip()?);
+        if name == DRAINING.name {
+            // A local route lets a program bind only an IPv4 address.
+            assert_continue(&self.connect_from_vip(&VIPS[..1])?);
+        } else if is_holding || is_hidden {
+            assert_continue(&self.connect_from_vip(&VIPS)?);
         } else {
-            assert!(self.connect_from_vip().is_err(), "{name}");
+            assert!(self.connect_from_vip(&VIPS).is_err(), "{name}");
         }
         for (vip, neighbour) in VIPS.into_iter().zip(CLIENT) {
             let route = run(ha1, &format!("ip route get fibmatch {neighbour}"))?;
@@ -369,6 +388,11 @@ impl Cluster<OwnSubnets> {
 
 fn run(machine: &Machine, script: &str) -> Result<String> {
     Ok(machine.command("sh").args(["-ec", script]).succeed()?)
+}
+
+/// The IPv4 routing rules with the priority 0.
+fn routing_rules(node: &Node) -> String {
+    run(node.machine(), "ip -details rule show | grep ^0:").expect("the kernel's rule is there")
 }
 
 /// Answers each byte with the number for the connection's peer.
@@ -459,6 +483,7 @@ fn with_one_holder_each_state_treats_clients_as_specified(sandbox: Sandbox) -> O
     let cluster = Cluster::<OwnSubnets>::start(sandbox)?;
     let ha1 = cluster.ha1();
     cluster.assert_state(&HOLDING)?;
+    let rules_of_host = routing_rules(ha1);
     let mut open = cluster.open()?;
 
     ha1.machine().unplug()?;
@@ -479,13 +504,25 @@ fn with_one_holder_each_state_treats_clients_as_specified(sandbox: Sandbox) -> O
 
     cluster.move_vip("ha2")?;
     assert_reset(&open.at_other_ports);
-    cluster.assert_state(&HIDDEN)?;
+    let has_route = || routing_rules(ha1).contains("iif lo");
+    cluster.wait_for("the route to the holder", has_route)?;
+    let to_holder = ha1
+        .machine()
+        .namespace()
+        .within(|| TcpStream::connect((VIPS[0], OTHER)))?;
+    cluster.assert_state(&DRAINING)?;
+    // A network manager removes the rules of other programs.
+    run(ha1.machine(), "ip rule delete priority 0 iif lo")?;
+    cluster.wait_for("the route to return", has_route)?;
+    cluster.assert_own_clients(&DRAINING, &[SERVICE, LOCAL])?;
     assert_continue(&open.lasting);
     // Without a client at `local_ports`, the connections from the VIP end.
     open.lasting.truncate(VIPS.len());
     assert_reset(&open.lasting);
     cluster.await_only("ha2")?;
     cluster.assert_state(&ABSENT)?;
+    assert_eq!(ask_within(&to_holder, WAIT_TIMEOUT)?, 2);
+    assert_eq!(routing_rules(ha1), rules_of_host);
 
     let stranded = cluster.connect("ha1", LOCAL, 2, 64)?;
     cluster.move_vip("ha1")?;

@@ -102,6 +102,7 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
         .take(3);
     let rows: Vec<String> = rows
         .map(|row| row.split_whitespace().collect::<Vec<_>>().join(" "))
+        .map(|row| row.replace(" user 0 over the socket -", ""))
         .collect();
     let moved = format!("vi_1 moved to ha2 {until:.0} ha3");
     assert_eq!(

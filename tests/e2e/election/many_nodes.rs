@@ -21,10 +21,9 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 const COUNTED: Duration = Duration::from_secs(10);
 
 /// The most packets per second of the holder, which sends each node ten advertisements per second.
-/// With so many members an advertisement needs two packets. Version 0.6.0 sends 1,300.
+/// With so many members an advertisement needs two packets.
 const MOST_OF_HOLDER: f64 = 25.0 * MOST_NODES as f64;
 /// The most packets per second of another node. It must not advertise to all nodes that often.
-/// Version 0.6.0 sends 270.
 const MOST_OF_BACKUP: f64 = 6.0 * MOST_NODES as f64;
 
 fn sixty_four_nodes_converge_send_few_packets_and_fail_over(sandbox: Sandbox) -> Outcome {

@@ -21,6 +21,7 @@ use crate::support::program::Program;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open),
+    test_fn!(a_node_that_rejects_a_port_of_only_the_vip_is_a_problem_until_it_answers).long(),
     test_fn!(a_stranger_who_imitates_the_check_of_a_backup_gets_no_connection).long(),
     test_fn!(a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing).long(),
     test_fn!(a_port_that_fails_only_at_the_vip_moves_nothing_while_another_one_answers).long(),
@@ -107,6 +108,31 @@ fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
     guide::run(ha1, guide::block(GUIDE, "Open the port again", "sh"))?;
     cluster.await_home()?;
     cluster.assert_one_answerer();
+    await_none(&cluster.lab, &["ha1", "ha2"])
+}
+
+/// At the node's own address, such a port refuses connections with and without the firewall.
+fn a_node_that_rejects_a_port_of_only_the_vip_is_a_problem_until_it_answers(
+    sandbox: Sandbox,
+) -> Outcome {
+    let file = DEFAULT_CONFIG.with("service.0.listen.0", "192.168.56.69:80");
+    let cluster = Cluster::of(cluster::with_file(sandbox, file))?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
+    cluster.wait_for("a path check", || {
+        sum(ha2, "chinthe_vip_path_up", &[]).is_ok_and(|up| up > 0.5)
+    })?;
+    let nft = |script: &str| ha1.machine().command("nft").arg(script).succeed();
+    nft(
+        "table ip host { chain in { type filter hook input priority 10; tcp dport 80 reject with tcp reset; }; }",
+    )?;
+    cluster.await_holder("ha2", WAIT_TIMEOUT * 2)?;
+    let words = ["192.168.56.69:80 when `ha1` held `vi_1`"];
+    await_problem(&cluster.lab, "ha2", "path_fails", &words)?;
+    ha2.command().arg("status").exit_with(&[3])?;
+    nft("delete table ip host")?;
+    ha1.command().args(["move", "vi_1", "ha1"]).succeed()?;
+    ha1.command().args(["move", "vi_1", "--home"]).succeed()?;
     await_none(&cluster.lab, &["ha1", "ha2"])
 }
 

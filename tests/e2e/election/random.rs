@@ -456,9 +456,11 @@ impl<'a> Run<'a> {
                     return check_shares(node, nodes.len());
                 }
                 check_absent(node, "ip", "-oneline address show dev lo", "192.168.56.")?;
+                check_absent(node, "ip", "-oneline address", "chinthe-lo")?;
                 check_absent(node, "ip", "route", "254.")
             })
         })
+        .inspect_err(|_| nodes.iter().for_each(print_network_state))
     }
 
     fn break_path(&mut self, random: &mut Random) -> Outcome {
@@ -903,6 +905,21 @@ fn check_absent(node: &Node, program: &str, arguments: &str, prefix: &str) -> Ou
         return Err(format!("{} has {prefix}:\n{output}", node.name()).into());
     }
     Ok(())
+}
+
+/// Prints what can keep a node in the ring of a VIP.
+fn print_network_state(node: &Node) {
+    for (program, arguments) in [
+        ("ip", "-brief link"),
+        ("ip", "-brief address"),
+        ("ip", "route"),
+        ("ss", "-tanoipO exclude time-wait exclude listening"),
+    ] {
+        let mut command = node.machine().command(program);
+        let output = command.args(arguments.split(' ')).succeed();
+        let text = output.unwrap_or_else(|error| error.to_string());
+        eprintln!("{program} {arguments} on {}:\n{text}", node.name());
+    }
 }
 
 /// Repeats a check until it passes. The error is that of the last attempt.

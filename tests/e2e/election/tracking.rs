@@ -181,9 +181,12 @@ fn the_number_in_a_file_multiplies_the_weight(sandbox: Sandbox) -> Outcome {
     );
     // A number that lowers the priority counts as a failed check.
     await_problem(&cluster.lab, "ha1", "no_spare", &["fails a tracked check"])?;
-    fs::write(
-        cluster.lab.machine("ha2")?.run_directory().join("number"),
-        "0",
-    )?;
+    let of_ha2 = cluster.lab.machine("ha2")?.run_directory().join("number");
+    fs::write(&of_ha2, "down\n")?;
+    let parts = ["`it` on `ha2` doesn't begin with a number"];
+    await_problem(&cluster.lab, "ha1", "check_without_number", &parts)?;
+    expect(&cluster, "ha1", [254, 100])?;
+    fs::write(ha1.machine().run_directory().join("number"), "200")?;
+    fs::write(&of_ha2, "0")?;
     await_none(&cluster.lab, &["ha1", "ha2"])
 }

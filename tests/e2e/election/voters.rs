@@ -28,7 +28,7 @@ pub(super) const TESTS: &[Test] = &[
 
 const GUIDE: &str = concat!(
     include_str!("../../../config/guide/procedures.md"),
-    include_str!("../../../config/guide/adding-a-node.md")
+    include_str!("../../../config/guide/nodes.md")
 );
 
 /// A little longer than a vote is valid with the default `hang_timeout`.
@@ -103,11 +103,10 @@ fn run_remotely(lab: &Lab, words: &[&str]) -> Outcome {
             let mut command = lab.machine("client")?.command(CHINTHE);
             ssh::connect(command.arg("apply").arg(format!("{DIRECTORY}/{file}"))).succeed()?;
         }
-        ["scp", "chinthe.deb", _] | ["ssh", _, "dpkg" | "install", ..] => {}
-        ["scp", "chinthe.toml", target] => {
-            let host = target.trim_end_matches(":/etc/chinthe/");
+        ["ssh", host, "install", .., "/etc/chinthe/chinthe.toml"] => {
             fs::copy(format!("{DIRECTORY}/chinthe.toml"), node(host)?.config())?;
         }
+        ["scp", "chinthe.deb", _] | ["ssh", _, "dpkg" | "install", ..] => {}
         ["ssh", host, "systemctl", "enable", "--now", "chinthe"] => start(node(host)?)?,
         ["ssh", host, "systemctl", "disable", "--now", "chinthe"] => _ = stop(node(host)?)?,
         ["ssh", host, "systemctl", "restart", "chinthe"] => {
@@ -159,7 +158,7 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     cluster.await_home()?;
 
     let began = Instant::now();
-    follow(lab, "Add several nodes")?;
+    follow(lab, "Add a voter")?;
     await_voters(lab, &all)?;
     follow(lab, "Restart all voters")?;
     follow(lab, "Remove a voter")?;

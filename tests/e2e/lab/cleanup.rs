@@ -232,7 +232,7 @@ fn a_port_in_use_is_an_error_with_a_hint() -> Outcome {
 }
 
 fn a_mistake_in_a_script_is_reported_with_its_line() -> Outcome {
-    let said = command(&["lab", "--script", "/proc/self/cmdline"]).exit_with(&[1])?;
+    let said = command(&["lab", "--script", "/proc/self/comm"]).exit_with(&[1])?;
 
     assert!(said.contains("line 1: there is no action"), "{said}");
     Ok(())

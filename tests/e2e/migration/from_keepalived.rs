@@ -321,7 +321,10 @@ fn another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap(
 }
 
 fn a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup(sandbox: Sandbox) -> Outcome {
-    with_old_pair(sandbox, &[VERSION_3], TARGET.into(), |cluster, _| {
+    // After chinthe's resignation, the skew times of the priorities 101 and 100 differ by 4 ms. If both
+    // keepaliveds become MASTER, the loser's gratuitous ARP can come last, and counts for 5 s.
+    let changes = [VERSION_3, ("priority 100", "priority 20")];
+    with_old_pair(sandbox, &changes, TARGET.into(), |cluster, _| {
         let began = Instant::now();
         start_chinthe(cluster, "ha3")?;
         adopt(cluster, "ha3", &[], 0, "after a short gap")?;

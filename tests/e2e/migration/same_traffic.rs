@@ -3,7 +3,7 @@
 //!
 //! Each program has a machine of its own. Clients and backends use its loopback interface, so all
 //! addresses are equal. A scenario returns what they see. "Differences from HAProxy" in
-//! `config/guide/migration.md` has the reason for each difference.
+//! `config/guide/migration.md` and `src/tools/import/README.md` has the reason for each difference.
 
 use std::fmt::Write as _;
 use std::io::{self, ErrorKind, Read, Write};
@@ -50,13 +50,13 @@ const SCENARIOS: &[Scenario] = &[
     ("restart", "A", backend_starts_late, "a"),
     (
         "refused",
-        "timeout connect 2s; retries 2; A",
+        "timeout connect 700ms; A",
         wait_for_end,
         "end after 2 s",
     ),
     (
         "refused-without-retries",
-        "timeout connect 2s; retries 0; A",
+        "timeout connect 700ms; retries 0; A",
         wait_for_end,
         "end after 2 s",
     ),
@@ -76,7 +76,7 @@ const SCENARIOS: &[Scenario] = &[
     ("backend-resets", "A", backend_resets, "reset"),
     (
         "connect-timeout",
-        "timeout connect 2s; retries 0; A",
+        "timeout connect 500ms; A",
         silent_backend,
         "end after 2 s",
     ),

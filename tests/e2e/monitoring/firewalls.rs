@@ -15,7 +15,8 @@ use crate::support::program::{Program, WELL_OR_DEGRADED};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_rules_that_admit_the_forwarded_clients_satisfy_doctor).long(),
-    test_fn!(a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklist).long(),
+    test_fn!(a_limit_in_input_needs_force_and_the_commands_of_doctor_keep_a_blocklist).long(),
+    test_fn!(a_limit_in_the_firewall_of_another_node_needs_force).long(),
     test_fn!(a_change_of_forward_is_refused_if_the_firewall_would_drop_the_clients).long(),
     test_fn!(doctor_names_a_blocked_ping_and_blocked_outgoing_multicast).long(),
     test_fn!(the_command_that_opens_a_port_keeps_a_blocklist),
@@ -197,7 +198,7 @@ fn a_change_of_forward_is_refused_if_the_firewall_would_drop_the_clients(
     Ok(())
 }
 
-fn a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklist(
+fn a_limit_in_input_needs_force_and_the_commands_of_doctor_keep_a_blocklist(
     sandbox: Sandbox,
 ) -> Outcome {
     if !is_installed("iptables", "iptables") {
@@ -213,13 +214,21 @@ fn a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklis
         &format!("nft insert rule inet firewall input ip saddr {stranger} tcp dport 80 drop"),
     )?;
     fs::write(ha1.config(), alone())?;
-    let printed = ha1
-        .command()
-        .args(["reload", "--config"])
-        .arg(ha1.config())
-        .succeed()?;
     let warning = format!("warning  the firewall's chain `inet firewall input` keeps {stranger}");
-    assert!(printed.contains(&warning), "{printed}");
+    ha1.reload()?;
+    let refusal = "opens `myweb` to sources that the firewall keeps out";
+    await_problem(&lab, "ha1", "reload_refused", &[refusal])?;
+    let printed = ha1.command().arg("upgrade").exit_with(&[1])?;
+    assert!(printed.contains(refusal), "{printed}");
+    for (words, status) in [("reload", 1), ("reload --force", 0)] {
+        let printed = ha1
+            .command()
+            .args(words.split(' '))
+            .arg("--config")
+            .arg(ha1.config())
+            .exit_with(&[status])?;
+        assert!(printed.contains(&warning), "{printed}");
+    }
 
     let client = lab.machine("client")?.namespace();
     let other = lab.machine("web2")?.namespace();
@@ -241,6 +250,24 @@ fn a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklis
         let refusal = other.within(connect).err().map(|error| error.kind());
         assert_eq!(refusal, Some(ErrorKind::ConnectionRefused), "{command}");
     }
+    Ok(())
+}
+
+fn a_limit_in_the_firewall_of_another_node_needs_force(sandbox: Sandbox) -> Outcome {
+    let lab =
+        cluster::with_file(sandbox, forwarded().with("service.0.forward", "proxy")).start()?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    shell(
+        lab.node("ha2")?,
+        "nft insert rule inet firewall input ip saddr 192.0.2.1 tcp dport 80 drop",
+    )?;
+    for node in lab.nodes() {
+        fs::write(node.config(), forwarded())?;
+    }
+    let mut reload = lab.node("ha1")?.command();
+    let printed = reload.args(["reload", "--cluster"]).exit_with(&[1])?;
+    let refusal = "on `ha2`: `forward = \"kernel\"` opens `myweb`";
+    assert!(printed.contains(refusal), "{printed}");
     Ok(())
 }
 

@@ -69,6 +69,10 @@ forward = "kernel"
 backend = [{ name = "app1", address = "192.168.56.11:81" }, { name = "spare", address = "192.168.56.11:83" }]
 "#;
 
+/// Disables `db`, the last table of the configuration. Its backends are on one machine, so one side
+/// of a split would also have an outage of that service, some seconds later.
+const WITHOUT_DB: &str = "enabled = false\n";
+
 const TRACKED_CHECK: &str = r#"
 [[check]]
 name = "demote"
@@ -109,7 +113,7 @@ const NODES: &[Incident] = &[
 
 #[rustfmt::skip]
 const VIPS: &[Incident] = &[
-    ("the network splits", "", faults::split, &["NetworkSplit warning", "VipTwoHolders critical"]),
+    ("the network splits", WITHOUT_DB, faults::split, &["NetworkSplit warning", "VipTwoHolders critical"]),
     ("a link flaps", "", faults::flap, &["VipFlapping warning"]),
     ("a tracked check flaps every minute", TRACKED_CHECK, faults::flap_check, &["CheckFlapping warning check=demote node=ha1 vip=vi_3"]),
     ("a firewall closes the port on the holder", "", faults::close_port, &["PathFails warning node=ha1 service=web"]),

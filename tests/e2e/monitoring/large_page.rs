@@ -21,7 +21,7 @@ use chinthe_report::telemetry::{MetricsFormat, Record};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-use crate::monitoring::page::is_installed;
+use crate::monitoring::page::{enter_token, is_installed};
 use crate::support::browser::Browser;
 use crate::support::cluster;
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -96,8 +96,7 @@ fn with_100_members_it_updates_within_2_s(sandbox: Sandbox) -> Outcome {
         "document.querySelector('.vip .holder strong').textContent === 'node042'",
     )?;
     // The actions work as in a small cluster.
-    browser.write("#controls input", TOKEN)?;
-    browser.click("#controls form button")?;
+    enter_token(&browser, TOKEN)?;
     browser.click("button[data-name='vip9'][data-state='move']")?;
     assert_eq!(count("#confirm-node option")?, MEMBERS - 1);
     browser.click("#confirm-no")?;
@@ -238,7 +237,7 @@ fn status(holder: usize, request: usize) -> Status {
             "name": format!("vip{at}"), "addresses": [format!("198.51.100.{at}/24")], "interface": "eth1",
             "state": if holder == 0 { "active" } else { "backup" }, "holder": node(holder), "base_priority": 100,
             "effective_priority": 100, "term": request, "since": "2026-11-22T10:00:00Z", "fence": "on",
-            "candidates": candidates.collect::<Vec<_>>(),
+            "holder_since": "2026-11-22T10:00:00Z", "candidates": candidates.collect::<Vec<_>>(),
         })
     });
     let services = (0..SERVICES).map(|service| {

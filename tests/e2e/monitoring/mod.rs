@@ -5,6 +5,7 @@ mod dashboards;
 mod firewalls;
 mod first_page;
 mod healthy_traffic;
+mod host_programs;
 mod incidents;
 mod large_page;
 mod logs;
@@ -12,6 +13,7 @@ mod page;
 mod problems;
 mod prometheus;
 mod public_dashboards;
+mod same_metrics;
 mod tiles;
 mod timeline;
 mod traces;
@@ -22,8 +24,10 @@ use crate::support::harness::Test;
 pub(crate) const TESTS: &[&[Test]] = &[
     problems::TESTS,
     firewalls::TESTS,
+    host_programs::TESTS,
     healthy_traffic::TESTS,
     prometheus::TESTS,
+    same_metrics::TESTS,
     dashboards::TESTS,
     incidents::TESTS,
     first_page::TESTS,

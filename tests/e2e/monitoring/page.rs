@@ -3,20 +3,25 @@
 use std::env;
 use std::error::Error;
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use chinthe_lab::{Lab, Sandbox};
 use serde_json::{Value, json};
 
 use crate::support::browser::{Browser, PROGRAMS};
-use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, backend};
+use crate::support::cluster::{self, CHINTHE, Cluster, DEFAULT_CONFIG, backend};
 use crate::support::harness::{self, Outcome, Test, test_fn};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_failover_shows_within_a_second).heavy(),
     test_fn!(a_drain_needs_the_right_token).heavy(),
     test_fn!(a_vip_can_be_moved_to_another_node_and_back).heavy(),
+    test_fn!(a_row_keeps_its_place_and_focus_while_other_backends_change).heavy(),
+    test_fn!(an_action_has_the_warning_and_the_verdict_of_its_command).heavy(),
+    test_fn!(an_action_works_at_the_address_of_the_lab_also_after_a_failover).heavy(),
     test_fn!(old_data_is_marked_when_the_node_does_not_answer).heavy(),
     test_fn!(without_scripts_it_shows_tables_and_reloads_itself).heavy(),
 ];
@@ -43,20 +48,29 @@ pub(crate) fn is_installed() -> bool {
         .all(|program| harness::is_installed(program, "chromium chromium-driver"))
 }
 
+fn write_token(beside: &Path) -> std::io::Result<PathBuf> {
+    let token = beside.with_file_name("token");
+    fs::write(&token, format!("{TOKEN}\n"))?;
+    fs::set_permissions(&token, fs::Permissions::from_mode(0o600))?;
+    Ok(token)
+}
+
 /// Two nodes with a token, and a browser that shows the page of ha2.
 fn start(sandbox: Sandbox) -> Result<(Cluster, Browser), Box<dyn Error>> {
+    start_with(sandbox, "")
+}
+
+fn start_with(sandbox: Sandbox, more: &str) -> Result<(Cluster, Browser), Box<dyn Error>> {
     let lab = cluster::default_cluster(sandbox)
         .without_daemons()
         .start()?;
-    let token = lab.logs().with_file_name("token");
-    fs::write(&token, format!("{TOKEN}\n"))?;
-    fs::set_permissions(&token, fs::Permissions::from_mode(0o600))?;
+    let token = write_token(&lab.logs())?;
     let admin = format!(
-        "[admin]\nlisten = \"0.0.0.0:7781\"\ntoken_file = \"{}\"\n",
+        "[admin]\nlisten = \"0.0.0.0:7781\"\nnode_access = \"read\"\ntoken_file = \"{}\"\n",
         token.display()
     );
     for node in lab.nodes() {
-        fs::write(node.config(), format!("{DEFAULT_CONFIG}{admin}"))?;
+        fs::write(node.config(), format!("{DEFAULT_CONFIG}{admin}{more}"))?;
         node.start()?;
     }
     let browser = Browser::start(&lab.logs().with_file_name("browser"))?;
@@ -67,6 +81,12 @@ fn start(sandbox: Sandbox) -> Result<(Cluster, Browser), Box<dyn Error>> {
         &format!("{HOLDER} === 'ha1'"),
     )?;
     Ok((cluster, browser))
+}
+
+pub(crate) fn enter_token(browser: &Browser, token: &str) -> Outcome {
+    browser.write("#controls input", token)?;
+    browser.click("#controls form button")?;
+    browser.wait_for("the buttons", "document.activeElement.id === 'forget'")
 }
 
 /// The page has logged no errors, and has loaded nothing from other servers.
@@ -151,14 +171,10 @@ fn a_drain_needs_the_right_token(sandbox: Sandbox) -> Outcome {
         false,
         "the buttons are hidden without a token"
     );
-    let drain = |token: &str| -> Outcome {
-        browser.write("#controls input", token)?;
-        browser.click("#controls form button")?;
-        browser.click(button)?;
-        browser.click("#confirm-yes")
-    };
-    drain("a-token-that-is-wrong")?;
     let result = "document.querySelector('#result').textContent";
+    browser.write("#controls input", &format!("“{TOKEN}”\n"))?;
+    browser.wait_for("the reason", &format!("{result}.includes('only ASCII')"))?;
+    browser.write("#controls input", "a-token-that-is-wrong\n")?;
     browser.wait_for(
         "the refusal",
         &format!("{result} === 'Refused: the token is wrong.'"),
@@ -169,13 +185,10 @@ fn a_drain_needs_the_right_token(sandbox: Sandbox) -> Outcome {
         false,
         "the wrong token is forgotten"
     );
-    let errors = browser.console()?;
-    assert!(
-        errors.len() == 1 && errors[0].contains("401"),
-        "{errors:#?}"
-    );
 
-    drain(TOKEN)?;
+    enter_token(&browser, TOKEN)?;
+    browser.click(button)?;
+    browser.click("#confirm-yes")?;
     browser.wait_for("the answer", &format!("{result} === 'myweb/web1: drain.'"))?;
     cluster.wait_for("the override", || {
         backend(ha2, "web1").is_ok_and(|b| b["admin"] == "drain")
@@ -209,8 +222,7 @@ fn a_vip_can_be_moved_to_another_node_and_back(sandbox: Sandbox) -> Outcome {
         false,
         "the buttons are hidden without a token"
     );
-    browser.write("#controls input", TOKEN)?;
-    browser.click("#controls form button")?;
+    enter_token(&browser, TOKEN)?;
     browser.click(button)?;
     assert_eq!(
         browser.run("return document.querySelector('#confirm-node').textContent")?,
@@ -255,6 +267,166 @@ fn a_vip_can_be_moved_to_another_node_and_back(sandbox: Sandbox) -> Outcome {
     assert_no_errors(&browser)
 }
 
+fn a_row_keeps_its_place_and_focus_while_other_backends_change(sandbox: Sandbox) -> Outcome {
+    if !is_installed() {
+        return Ok(());
+    }
+    // Only b2 and b30 are on web2.
+    let backends = (0..200).map(|number| {
+        let host = if [2, 30].contains(&number) { 12 } else { 11 };
+        format!("{{ name = 'b{number}', address = '192.168.56.{host}:80' }}")
+    });
+    let backends = backends.collect::<Vec<_>>().join(", ");
+    let service = format!(
+        "[[service]]\nname = 'a_service_with_a_name_of_43_characters_____x'\nlisten = ['81']\nbackend = [{backends}]\n"
+    );
+    let (cluster, browser) = start_with(sandbox, &service)?;
+    enter_token(&browser, TOKEN)?;
+    let row = |name: &str| format!("document.querySelector(\"tr[id$='/{name}']\")");
+    let is_shown = |name: &str| format!("{}.checkVisibility()", row(name));
+    browser.wait_for(
+        "all backends",
+        &format!(
+            "!document.querySelector('.service .off') && !{}",
+            is_shown("b30")
+        ),
+    )?;
+    // Shift and Tab lead from the button `maint` to `drain`.
+    browser.write(
+        "button[data-name$='/b9'][data-state='maint']",
+        "\u{e008}\u{e004}",
+    )?;
+    let label = || {
+        browser
+            .run("return document.activeElement.ariaLabel")
+            .map(|label| label.to_string())
+    };
+    browser.run(&format!("{}.scrollIntoView({{ block: 'center' }}); window.before = document.activeElement.getBoundingClientRect().top", row("b9")))?;
+    let before = label()?;
+    assert!(
+        before.contains("drain ") && before.contains("/b9"),
+        "{before}"
+    );
+
+    cluster.lab.machine("web2")?.unplug()?;
+    browser.wait_for(
+        "the failed backend",
+        &format!(
+            "{} && {}.querySelector('.bad') !== null",
+            is_shown("b30"),
+            row("b2")
+        ),
+    )?;
+    assert_eq!(label()?, before);
+    let moved = browser.run(
+        "return Math.abs(document.activeElement.getBoundingClientRect().top - window.before)",
+    )?;
+    assert!(moved.as_f64() < Some(2.0), "{moved}");
+
+    browser.write("#filter", "/B150")?;
+    let only = format!(
+        "{} && !{} && !{}",
+        is_shown("b150"),
+        is_shown("b30"),
+        is_shown("web1")
+    );
+    browser.wait_for("the filter", &only)?;
+    browser.run("return refresh()")?;
+    assert_eq!(browser.run(&format!("return {only}"))?, true);
+    assert_nothing_is_cut_off(&browser)?;
+    assert_no_errors(&browser)
+}
+
+fn an_action_has_the_warning_and_the_verdict_of_its_command(sandbox: Sandbox) -> Outcome {
+    if !is_installed() {
+        return Ok(());
+    }
+    let (cluster, browser) = start(sandbox)?;
+    enter_token(&browser, TOKEN)?;
+    let result = "document.querySelector('#result').textContent";
+    let drain =
+        |name: &str| browser.click(&format!("button[data-name='{name}'][data-state='drain']"));
+    let warning = "return document.querySelector('#confirm-warning').innerText";
+    drain("myweb/web1")?;
+    assert_eq!(browser.run(warning)?, "");
+    browser.click("#confirm-yes")?;
+    browser.wait_for("the answer", &format!("{result} === 'myweb/web1: drain.'"))?;
+    drain("myweb/web2")?;
+    assert_eq!(
+        browser.run(warning)?,
+        "myweb then has no usable backend left, so it serves no new clients."
+    );
+    browser.click("#confirm-no")?;
+
+    // A drain is done only when the VIP has moved.
+    browser.run(&format!(
+        "new MutationObserver(() => {{ if ({result} === 'ha1: drain.') window.holder ??= {HOLDER} }})
+            .observe(document.querySelector('#result'), {{ childList: true }})"
+    ))?;
+    drain("ha1")?;
+    browser.click("#confirm-yes")?;
+    browser.wait_for("the verdict", "window.holder !== undefined")?;
+    assert_ne!(browser.run("return window.holder")?, "ha1");
+    cluster.await_holder("ha2", cluster::WAIT_TIMEOUT)?;
+
+    browser.click("#forget")?;
+    assert_eq!(
+        browser.run("return document.querySelector('.action').checkVisibility()")?,
+        false
+    );
+    assert_no_errors(&browser)
+}
+
+fn an_action_works_at_the_address_of_the_lab_also_after_a_failover(sandbox: Sandbox) -> Outcome {
+    if !is_installed() {
+        return Ok(());
+    }
+    // Its hub is the host of the browser and of the command.
+    let host = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
+    // The command hides `/run`, where the test has its other files.
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("lab.toml");
+    let token = write_token(&file)?;
+    fs::write(
+        &file,
+        format!(
+            "{DEFAULT_CONFIG}[admin]\ntoken_file = '{}'\n",
+            token.display()
+        ),
+    )?;
+    let browser = Browser::start(&host.logs().with_file_name("browser"))?;
+    let mut lab = Command::new("timeout")
+        .args(["90", CHINTHE, "lab", "--port", "0", "--config"])
+        .arg(file)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let mut input = lab.stdin.take().ok_or("no pipe")?;
+    let mut lines = BufReader::new(lab.stdout.take().ok_or("no pipe")?)
+        .lines()
+        .map_while(Result::ok);
+    let url = lines.find_map(|line| line.strip_prefix("Its status page is ").map(str::to_owned));
+    assert!(lines.any(|line| line == "ha1 holds the VIP."));
+    browser.open(&url.ok_or("no page")?)?;
+    enter_token(&browser, TOKEN)?;
+    browser.click("button[data-name='myweb/web1'][data-state='drain']")?;
+    browser.click("#confirm-yes")?;
+    browser.wait_for(
+        "the answer",
+        "document.querySelector('#result').textContent === 'myweb/web1: drain.'",
+    )?;
+    writeln!(input, "poweroff holder")?;
+    browser.wait_for(
+        "the other node's page",
+        "document.querySelector('#seen').textContent === 'seen from ha2'",
+    )?;
+    writeln!(input, "quit")?;
+    assert!(lab.wait()?.success());
+    Ok(())
+}
+
 fn old_data_is_marked_when_the_node_does_not_answer(sandbox: Sandbox) -> Outcome {
     if !is_installed() {
         return Ok(());
@@ -296,7 +468,7 @@ fn without_scripts_it_shows_tables_and_reloads_itself(sandbox: Sandbox) -> Outco
 
 /// No table and no other part of the page has to be scrolled sideways, on a desk or on a phone.
 fn assert_nothing_is_cut_off(browser: &Browser) -> Outcome {
-    for width in [1400, 500] {
+    for width in [1400, 500, 390] {
         let metrics =
             json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false });
         browser.devtools("Emulation.setDeviceMetricsOverride", &metrics)?;

@@ -17,6 +17,7 @@ use crate::support::program::Program;
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nodes_hold_the_vip_on_an_interface_that_was_created_again),
     test_fn!(the_vip_leaves_a_renamed_interface_and_comes_back_with_the_name).long(),
+    test_fn!(an_interface_with_an_alias_in_latin_1_keeps_its_vip_until_it_goes_down).long(),
     test_fn!(a_new_mac_address_is_announced_at_once).long(),
     test_fn!(a_node_without_its_own_address_hands_over_until_it_is_back).long(),
     test_fn!(connections_outlast_a_short_loss_of_the_own_addresses).long(),
@@ -255,4 +256,24 @@ fn a_node_without_ipv6_leaves_an_ipv6_vip_to_the_other_one(sandbox: Sandbox) -> 
     })?;
     cluster.assert_one_answerer();
     Ok(())
+}
+
+fn an_interface_with_an_alias_in_latin_1_keeps_its_vip_until_it_goes_down(
+    sandbox: Sandbox,
+) -> Outcome {
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?.machine();
+    let alias: &std::ffi::OsStr = std::os::unix::ffi::OsStrExt::from_bytes(b"b\xfcro");
+    ha1.command("ip")
+        .args(["link", "set", INTERFACE, "alias"])
+        .arg(alias)
+        .succeed()?;
+    // The lab's own netlink library can't read this interface any more.
+    ha1.command("ip")
+        .args(["address", "add", "10.7.0.1/24", "dev", INTERFACE])
+        .succeed()?;
+    assert!(!holds_within(FAILOVER, || !has_vip(ha1)));
+    // The kernel's events about the interface have the alias, too.
+    ha1.unplug()?;
+    Ok(cluster.wait_for("the release", || !has_vip(ha1))?)
 }

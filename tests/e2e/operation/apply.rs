@@ -30,6 +30,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_lying_daemon_gets_no_text_written_and_no_other_cluster_changed),
     test_fn!(edit_offers_the_editor_again_keeps_the_text_and_undoes_no_other_change),
     test_fn!(a_refused_edit_in_place_is_a_problem_and_a_cluster_can_be_renamed).long(),
+    test_fn!(a_refusal_names_the_nodes_that_would_use_the_file_after_a_restart).long(),
     test_fn!(a_lost_connection_restores_the_files_and_only_an_absent_node_can_be_left_out).long(),
 ];
 
@@ -442,6 +443,20 @@ fn a_refused_edit_in_place_is_a_problem_and_a_cluster_can_be_renamed(sandbox: Sa
         .args(["reload", "--cluster"])
         .exit_with(&[1])?;
     assert_has(&output, "can't change `cluster.name`");
+    Ok(())
+}
+
+fn a_refusal_names_the_nodes_that_would_use_the_file_after_a_restart(sandbox: Sandbox) -> Outcome {
+    let cluster = start(cluster::default_cluster(sandbox))?;
+    let lab = &cluster.lab;
+    let [edited, other] =
+        ["0.0.0.0:81", "0.0.0.0:82"].map(|at| DEFAULT_CONFIG.with("service.0.listen.0", at));
+    fs::write(lab.node("ha1")?.config(), &edited)?;
+    assert_has(
+        &apply(lab, &edited, &[], 1)?,
+        "edited in place on ha1, and a restart",
+    );
+    assert_has(&apply(lab, &other, &[], 1)?, "each node keeps its old file");
     Ok(())
 }
 

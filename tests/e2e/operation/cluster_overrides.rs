@@ -3,11 +3,13 @@
 use std::error::Error;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
+use std::process::Stdio;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{Lab, Node, Sandbox, TARGET};
+use chinthe_lab::{Lab, Node, Sandbox, TARGET, holds_within};
 
+use super::upgrade::previous_release;
 use crate::support::cluster::{self, SEED, WAIT_TIMEOUT, backend, file, is_ready, members};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
@@ -16,6 +18,12 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drain_reaches_all_nodes_and_survives_their_restarts),
     test_fn!(an_override_ends_on_all_nodes_after_its_time).long(),
     test_fn!(of_two_opposite_overrides_the_same_one_wins_on_all_nodes).long(),
+    test_fn!(a_command_fails_and_names_a_running_node_that_does_not_confirm_it).long(),
+    test_fn!(a_timed_override_needs_force_to_replace_one_without_an_end).long(),
+    test_fn!(the_wait_for_a_drained_backend_outlasts_an_upgrade_and_fails_without_the_other_node)
+        .long(),
+    test_fn!(a_thousand_overrides_apply_and_their_evicted_ends_reach_a_node_that_was_off).heavy(),
+    test_fn!(beside_the_previous_release_many_overrides_cost_no_view_and_no_drain).long(),
 ];
 
 /// Requests per node, enough to reach both backends if both were used.
@@ -222,5 +230,244 @@ fn of_two_opposite_overrides_the_same_one_wins_on_all_nodes(sandbox: Sandbox) ->
         })
     })?;
     assert_eq!(states(), first);
+    Ok(())
+}
+
+fn a_command_fails_and_names_a_running_node_that_does_not_confirm_it(sandbox: Sandbox) -> Outcome {
+    let lab = three(sandbox)?;
+    let [ha1, ha3] = [lab.node("ha1")?, lab.node("ha3")?];
+    let nft = |rules: &str| ha3.machine().command("nft").arg(rules).succeed();
+    nft(
+        "table inet cut { chain input { type filter hook input priority 0; udp dport 7780 drop; }; }",
+    )?;
+    let error = ha1
+        .command()
+        .args(["maint", "myweb/web1"])
+        .exit_with(&[1])?;
+    assert!(
+        error.contains("the override is set, but `ha3` has not confirmed it"),
+        "{error}"
+    );
+    nft("delete table inet cut")?;
+    lab.wait_for("all to have it", WAIT_TIMEOUT, || {
+        all_show(&lab, "web1", "maint")
+    })?;
+
+    // A dead node isn't waited for.
+    ha3.power_off()?;
+    let output = ha1
+        .command()
+        .args(["ready", "myweb/web1"])
+        .exit_with(&[0])?;
+    assert!(
+        output.contains("warning: the override has not reached `ha3`"),
+        "{output}"
+    );
+    Ok(())
+}
+
+fn a_timed_override_needs_force_to_replace_one_without_an_end(sandbox: Sandbox) -> Outcome {
+    let lab = three(sandbox)?;
+    let [ha1, ha2] = [lab.node("ha1")?, lab.node("ha2")?];
+    let mut maint = ha1.command();
+    maint
+        .args(["maint", "*/web1", "--reason", "restore"])
+        .env("SUDO_USER", "alice")
+        .succeed()?;
+    let timed = ["drain", "myweb/web1", "--for", "1h"];
+    let error = ha2.command().args(timed).exit_with(&[1])?;
+    for part in [
+        "`*/web1` has maint without an end",
+        "by alice (",
+        "on `ha1`: restore",
+        "--force",
+    ] {
+        assert!(error.contains(part), "{error}");
+    }
+    assert!(all_show(&lab, "web1", "maint"));
+    let json = ha2
+        .command()
+        .args(timed)
+        .args(["--force", "--wait", "--json"])
+        .succeed()?;
+    let reply: serde_json::Value = serde_json::from_str(&json)?;
+    assert_eq!(reply["overrides"][0]["state"], "drain");
+    assert!(all_show(&lab, "web1", "drain"));
+    Ok(())
+}
+
+fn the_wait_for_a_drained_backend_outlasts_an_upgrade_and_fails_without_the_other_node(
+    sandbox: Sandbox,
+) -> Outcome {
+    let lab = three(sandbox)?;
+    let [ha1, ha3] = [lab.node("ha1")?, lab.node("ha3")?];
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
+        cluster::has_vip(ha1.machine())
+    })?;
+    let client = lab.machine("client")?.namespace();
+    let connect = |_| client.within(|| TcpStream::connect(TARGET));
+    let _open = (0..2).map(connect).collect::<Result<Vec<_>, _>>()?;
+    let mut drain = ha3.command();
+    drain
+        .args(["drain", "myweb/web1", "--wait"])
+        .stdout(Stdio::null());
+    let mut drain = drain.stderr(Stdio::piped()).spawn()?;
+    let mut has_ended = |seconds| {
+        holds_within(Duration::from_secs(seconds), || {
+            drain.try_wait().is_ok_and(|status| status.is_some())
+        })
+    };
+    assert!(!has_ended(5));
+    well(ha1, &["upgrade"])?;
+    assert!(!has_ended(4));
+    ha3.machine().cut_off(true)?;
+    let output = drain.wait_with_output()?;
+    let error = String::from_utf8(output.stderr)?;
+    assert!(
+        output.status.code() == Some(1) && error.contains("has become unreachable"),
+        "{error}"
+    );
+    Ok(())
+}
+
+/// The usual file, and a service `many` with this number of backends that have no check.
+fn with_many_backends(count: usize) -> String {
+    let backend = |n| {
+        format!(
+            "{{ name = \"b{n}\", address = \"192.168.56.11:{}\" }}",
+            1000 + n
+        )
+    };
+    let backends: Vec<_> = (0..count).map(backend).collect();
+    format!(
+        "{}[[service]]\nname = \"many\"\nlisten = [\"0.0.0.0:81\"]\ncheck = {{ type = \"none\" }}\nbackend = [{}]\n",
+        file(&[SEED], "500ms", ""),
+        backends.join(", ")
+    )
+}
+
+/// Sends these `settings` for the first `count` backends of `many` to the API, several at a time.
+fn set_many(node: &Node, count: usize, settings: &str) -> Outcome {
+    let mut curl = node.machine().command("curl");
+    curl.args([
+        "--parallel",
+        "--parallel-immediate",
+        "--parallel-max",
+        "16",
+        "--no-progress-meter",
+    ]);
+    for n in 0..count {
+        let body = format!(r#"{{"target":{{"backend":"many/b{n}"}},{settings}}}"#);
+        curl.args((n > 0).then_some("--next"));
+        curl.args([
+            "--unix-socket",
+            "/run/chinthe/admin.sock",
+            "--header",
+            "Content-Type: application/json",
+        ]);
+        curl.args(["--data", &body, "http://localhost/api/v1/administration"]);
+    }
+    let replies = curl.succeed()?;
+    assert_eq!(replies.matches("\"overrides\"").count(), count, "{replies}");
+    Ok(())
+}
+
+fn count_overrides(node: &Node) -> Option<usize> {
+    Some(node.status().ok()?["overrides"].as_array()?.len())
+}
+
+fn a_thousand_overrides_apply_and_their_evicted_ends_reach_a_node_that_was_off(
+    sandbox: Sandbox,
+) -> Outcome {
+    let lab = cluster::with_file(sandbox, with_many_backends(500))
+        .nodes(3)
+        .start()?;
+    await_all(&lab)?;
+    let [ha1, ha2, ha3] = [lab.node("ha1")?, lab.node("ha2")?, lab.node("ha3")?];
+    set_many(ha1, 500, r#""state":"drain","weight":2"#)?;
+    assert_eq!([ha2, ha3].map(count_overrides), [Some(1000); 2]);
+    let error = ha2
+        .command()
+        .args(["maint", "myweb/web1"])
+        .exit_with(&[1])?;
+    assert!(
+        error.contains("maximum number of overrides, 1000"),
+        "{error}"
+    );
+    well(ha3, &["drain", "--node", "ha3"])?;
+    well(ha3, &["move", "vi_1", "ha2"])?;
+
+    ha3.terminate()?;
+    ha3.wait_exit(WAIT_TIMEOUT)?;
+    set_many(ha1, 500, r#""state":"ready","weight":null"#)?;
+    let stored = ha1
+        .machine()
+        .state_directory()
+        .join("ha1@myweb.overrides.json");
+    assert!(
+        !std::fs::read_to_string(stored)?.contains("\"b0\""),
+        "its end is evicted"
+    );
+    ha1.power_off()?;
+    ha2.power_off()?;
+    ha3.start()?;
+    lab.wait_for("the stored overrides", WAIT_TIMEOUT, || {
+        count_overrides(ha3) == Some(1002)
+    })?;
+    ha1.power_on()?;
+    ha2.power_on()?;
+    await_all(&lab)?;
+    lab.wait_for("only the drain of ha3 and the move", WAIT_TIMEOUT, || {
+        [ha1, ha2, ha3].map(count_overrides) == [Some(2); 3]
+    })?;
+    Ok(())
+}
+
+fn beside_the_previous_release_many_overrides_cost_no_view_and_no_drain(
+    sandbox: Sandbox,
+) -> Outcome {
+    const INSTALLED: &str = "/run/chinthe/previous";
+    let Some(previous) = previous_release() else {
+        return Ok(());
+    };
+    let lab = cluster::with_file(sandbox, with_many_backends(300))
+        .without_daemons()
+        .start()?;
+    let [ha1, ha2] = [lab.node("ha1")?, lab.node("ha2")?];
+    std::fs::copy(previous, ha1.machine().run_directory().join("previous"))?;
+    let mut old = ha1.machine().command(INSTALLED);
+    old.args(["run", "--node", "ha1", "--config"])
+        .arg(ha1.config());
+    ha1.start_with(|command| {
+        old.env("CHINTHE_SECRET_FILE", ha1.secret());
+        *command = old;
+    })?;
+    ha2.start()?;
+    crate::support::problems::await_none(&lab, &["ha1", "ha2"])?;
+    set_many(ha2, 300, r#""weight":2"#)?;
+    let output = ha2
+        .command()
+        .args(["drain", "--node", "ha1"])
+        .exit_with(&[0])?;
+    assert!(
+        output.contains("ha2 now holds") && output.contains("version 0.7.0 on `ha1`"),
+        "{output}"
+    );
+    let _open = lab
+        .machine("client")?
+        .namespace()
+        .within(|| TcpStream::connect(TARGET))?;
+    lab.web("web1")?.stop()?;
+    let _second = lab
+        .machine("client")?
+        .namespace()
+        .within(|| TcpStream::connect(TARGET))?;
+    lab.wait_for("the view and the count of ha2", WAIT_TIMEOUT, || {
+        let count = ha1
+            .status()
+            .map(|status| status["services"][0]["connections_elsewhere"].as_u64());
+        count.is_ok_and(|count| count > Some(0))
+            && backend(ha1, "web1").is_ok_and(|web1| web1["views"]["ha2"] == "down")
+    })?;
     Ok(())
 }

@@ -70,6 +70,11 @@ fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbo
     );
     assert!(!printed.contains(fs::read_to_string(&secret)?.trim()));
     assert_eq!(fs::metadata(&secret)?.permissions().mode() & 0o777, 0o600);
+    let file = fs::metadata(&config)?;
+    assert_eq!(
+        file.mode() & 0o777,
+        if file.gid() == 0 { 0o600 } else { 0o640 }
+    );
     let nobody = nix::unistd::User::from_name("nobody")?.map(|user| user.uid.as_raw());
     assert_ne!(Some(fs::metadata(&secret)?.uid()), nobody);
 

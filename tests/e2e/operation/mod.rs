@@ -5,14 +5,17 @@ mod cluster_overrides;
 mod cluster_reload;
 mod command_line;
 mod doctor;
+mod history;
 mod host_faults;
 mod init;
+mod moved_connections;
 mod notify;
 mod overrides;
 mod reload;
 mod reload_vips;
 mod restart;
 mod start_errors;
+mod state_directory;
 mod systemd;
 mod trial;
 mod upgrade;
@@ -22,12 +25,15 @@ use crate::support::harness::Test;
 pub(crate) const TESTS: &[&[Test]] = &[
     overrides::TESTS,
     cluster_overrides::TESTS,
+    state_directory::TESTS,
+    history::TESTS,
     reload::TESTS,
     reload_vips::TESTS,
     cluster_reload::TESTS,
     apply::TESTS,
     trial::TESTS,
     upgrade::TESTS,
+    moved_connections::TESTS,
     restart::TESTS,
     start_errors::TESTS,
     host_faults::TESTS,

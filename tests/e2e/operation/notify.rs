@@ -43,6 +43,7 @@ fn start(
 ) -> Result<Cluster, Box<dyn Error>> {
     let text = DEFAULT_CONFIG
         .with_options("vip.0", "notify = ['/bin/sh', '/run/chinthe/script']")
+        .with_options("vip.0", "dead_interval = '150ms'")
         .with_options("vip.0", options);
     let lab = cluster::with_file(sandbox, text)
         .without_daemons()
@@ -147,7 +148,10 @@ fn an_upgrade_waits_for_the_script_and_for_a_new_daemon_that_is_late(sandbox: Sa
 }
 
 fn a_program_that_never_listens_on_the_last_node_is_an_outage(sandbox: Sandbox) -> Outcome {
-    let text = DEFAULT_CONFIG.with_options("vip.0", "notify = ['/bin/true']\nlocal_ports = [5432]");
+    let text = DEFAULT_CONFIG.with_options(
+        "vip.0",
+        "notify = ['/bin/true']\ndead_interval = '150ms'\nlocal_ports = [5432]",
+    );
     let lab = cluster::with_file(sandbox, text)
         .without_daemons()
         .start()?;

@@ -19,6 +19,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(only_the_drain_of_the_last_usable_backend_prints_a_warning).long(),
     test_fn!(health_checks_continue_in_drain_and_stop_in_maint).long(),
     test_fn!(after_maint_a_backend_is_checked_at_once).long(),
+    test_fn!(after_a_drain_a_backend_gets_clients_only_when_a_new_check_has_passed).long(),
     test_fn!(an_override_ends_after_its_time).long(),
     test_fn!(a_weight_of_0_gets_nothing_until_it_is_the_default_again).long(),
     test_fn!(a_drained_node_hands_its_vip_over_and_gets_it_back),
@@ -210,6 +211,10 @@ fn after_maint_a_backend_is_checked_at_once(sandbox: Sandbox) -> Outcome {
     cluster.wait_for("web1 to be up", || shows(ha1, "web1", "ready", "up"))?;
     assert_eq!(well(ha1, &["maint", "*/web1"])?, "*/web1: maint\n");
     assert!(shows(ha1, "web1", "maint", "unknown"));
+    assert_eq!(
+        well(ha1, &["weight", "myweb/web1", "2"])?,
+        "myweb/web1: weight 2, maint\n"
+    );
     well(ha1, &["ready", "*/web1"])?;
     cluster.wait_for("web1 to be up", || shows(ha1, "web1", "ready", "up"))?;
     let log = ha1.log_text();
@@ -407,6 +412,27 @@ fn a_wrong_name_changes_nothing_and_gets_a_suggestion(sandbox: Sandbox) -> Outco
         );
     }
     assert_eq!(ha1.get("/api/v1/administration")?, "{\"overrides\":[]}\n");
+    assert!(shows(ha1, "web1", "ready", "up"));
+    Ok(())
+}
+
+fn after_a_drain_a_backend_gets_clients_only_when_a_new_check_has_passed(
+    sandbox: Sandbox,
+) -> Outcome {
+    let file = DEFAULT_CONFIG.with("service.0.check.interval", "10m");
+    let cluster = Cluster::of(cluster::with_file(sandbox, file))?;
+    let [ha1, ha2] = [cluster.node("ha1")?, cluster.node("ha2")?];
+    let web1 = cluster.lab.web("web1")?;
+    well(ha2, &["drain", "myweb/web1", "--wait"])?;
+    web1.stop()?;
+    well(ha2, &["ready", "myweb/web1"])?;
+    assert_eq!(answers(&cluster, Instant::now())?[0], 0);
+    assert!(shows(ha1, "web1", "ready", "down"));
+    assert!(!ha1.log_text().contains("backend.connect_failed"));
+
+    well(ha2, &["drain", "myweb/web1"])?;
+    web1.start()?;
+    assert!(well(ha2, &["ready", "myweb/web1", "--wait"])?.ends_with("myweb/web1 is up\n"));
     assert!(shows(ha1, "web1", "ready", "up"));
     Ok(())
 }

@@ -467,7 +467,7 @@ fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcom
         digest(ha1).is_ok_and(|it| digest(ha2).is_ok_and(|is| is == it))
     })?;
     cluster.wait_for("ha2 to log the origin of the reload", || {
-        ha2.log_text().contains("by=\"operator on ha1\"")
+        ha2.log_text().contains("over the socket on ha1\"")
     })?;
 
     // The same from the other node. The requesting node doesn't reload a second time.

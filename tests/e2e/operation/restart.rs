@@ -20,7 +20,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hung_daemon_loses_the_vip_and_never_shares_it),
     test_fn!(a_frozen_node_loses_the_vip_and_never_shares_it).long(),
     test_fn!(a_stop_takes_less_than_two_seconds).heavy(),
-    test_fn!(without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too).heavy(),
+    test_fn!(with_a_drain_timeout_of_0_a_busy_holder_stops_in_less_than_two_seconds_too).heavy(),
     test_fn!(a_second_sigterm_ends_it_at_once).heavy(),
     test_fn!(a_cluster_that_was_killed_comes_up_again).long(),
     test_fn!(a_node_that_has_just_started_succeeds_a_holder_that_dies).heavy(),
@@ -196,7 +196,7 @@ fn a_stop_takes_less_than_two_seconds(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-fn without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too(
+fn with_a_drain_timeout_of_0_a_busy_holder_stops_in_less_than_two_seconds_too(
     sandbox: Sandbox,
 ) -> Outcome {
     // By default the node waits for its open connections.

@@ -12,15 +12,18 @@ use chinthe_lab::{Lab, Node, Sandbox};
 use crate::support::cluster::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, is_ready};
 use crate::support::echo::{ask, listen_on, serve_echo};
 use crate::support::edit::{Edit, toml};
-use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::firewall::drop_packets;
+use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::problems::{await_problem, problems};
 use crate::support::program::Program;
-use crate::support::reload::{answers, digest, force, ready, reload};
+use crate::support::reload::{answers, change, digest, force, ready, reload};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced),
     test_fn!(the_removal_of_an_address_or_port_in_use_needs_force),
+    test_fn!(a_backup_refuses_a_file_that_would_harm_the_clients_of_the_holder),
     test_fn!(an_allow_that_admits_none_of_the_latest_clients_needs_force).long(),
+    test_fn!(an_address_whose_machine_answers_only_arp_is_in_use).long(),
     test_fn!(failures_that_leave_the_clients_served_and_removals_are_only_warnings).long(),
     test_fn!(reload_doctor_and_status_agree_about_a_port_of_another_program).long(),
     test_fn!(the_trial_of_1000_silent_backends_takes_two_timeouts).heavy(),
@@ -152,7 +155,55 @@ fn a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced(sandbox: San
     assert_ne!(digest(ha1)?, before);
     await_no_refusal(lab)?;
     fs::write(ha1.config(), with_required_check("false"))?;
-    ha1.command().arg("upgrade").succeed()?;
+    assert_has(
+        &ha1.command().arg("upgrade").exit_with(&[1])?,
+        "check `new` fails",
+    );
+    Ok(())
+}
+
+fn a_backup_refuses_a_file_that_would_harm_the_clients_of_the_holder(sandbox: Sandbox) -> Outcome {
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
+    let before = digest(ha2)?;
+    // The daemon reads its sample of the clients once a second.
+    answers(&cluster, Instant::now() + Duration::from_secs(2), 1)?;
+    let other_port = DEFAULT_CONFIG.with("service.0.listen.0", "0.0.0.0:8");
+    for (file, reason) in [
+        (other_port.clone(), "the file removes 192.168.56.69:80/tcp"),
+        (
+            DEFAULT_CONFIG.with("vip.0.address", "192.168.56.96"),
+            "the file removes 192.168.56.69:80/tcp",
+        ),
+        (
+            DEFAULT_CONFIG.with_options("service.0", "allow = ['192.168.65.0/24']"),
+            "`allow` of `myweb` admits none",
+        ),
+    ] {
+        fs::write(ha2.config(), file)?;
+        for words in [
+            "reload",
+            "upgrade --if-new",
+            "reload --cluster --without ha1",
+        ] {
+            let output = ha2.command().args(words.split(' ')).exit_with(&[1])?;
+            assert_has(&output, &format!("on `ha1`: {reason}"));
+        }
+    }
+    // A check that fails on all nodes is an outage only in the holder's forecast.
+    for node in [ha1, ha2] {
+        fs::write(node.config(), with_required_check("false"))?;
+    }
+    let (status, output) = reload(ha2)?;
+    assert_eq!(status, Some(1), "{output}");
+    assert_has(&output, "on `ha1`, `ha2`: the node can't hold `vi_1`");
+    assert_eq!(digest(ha2)?, before);
+
+    // The holder has cut these clients off already.
+    force(ha1, &other_port)?;
+    change(ha2, &other_port)?;
     Ok(())
 }
 
@@ -254,32 +305,41 @@ fn the_removal_of_an_address_or_port_in_use_needs_force(sandbox: Sandbox) -> Out
     }
     assert_has(&reload(ha1)?.1, "`--force` applies it anyway");
 
-    let without_first = |count| file(&|index| index >= count && parts[index].1.is_some());
-    fs::write(ha1.config(), without_first(1))?;
-    let output = ha1.command().args(["upgrade", "--if-new"]).succeed()?;
-    assert_has(
-        &output,
-        "warning: on `ha1`: the file removes 192.168.56.69:81/tcp",
-    );
-    fs::write(ha1.config(), without_first(2))?;
     let before = digest(ha1)?;
+    for words in [&["upgrade", "--if-new"][..], &["upgrade"]] {
+        let output = ha1.command().args(words).exit_with(&[1])?;
+        assert_has(&output, "192.168.56.69:81/tcp");
+        assert_has(&output, "`chinthe reload --force`");
+    }
+    let refusals = || cluster::sum(ha1, "chinthe_config_reloads_total", &["result=\"failure\""]);
+    let earlier = refusals()?;
     ha1.reload()?;
-    cluster.wait_for("the reload by SIGHUP", || {
-        digest(ha1).is_ok_and(|now| now != before)
+    cluster.wait_for("the refusal of SIGHUP", || {
+        refusals().is_ok_and(|now| now > earlier)
     })?;
-    fs::write(ha1.config(), without_first(3))?;
-    let output = ha1
-        .command()
-        .args(["upgrade", "--config"])
-        .arg(ha1.config())
-        .succeed()?;
-    assert_has(
-        &output,
-        "warning: on `ha1`: the file removes 192.168.56.69:83/tcp",
-    );
+    assert_eq!(digest(ha1)?, before);
     assert_has(
         &force(ha1, DEFAULT_CONFIG)?,
         "warning: on `ha1`: the file removes",
+    );
+    Ok(())
+}
+
+fn an_address_whose_machine_answers_only_arp_is_in_use(sandbox: Sandbox) -> Outcome {
+    if !is_installed("nft", "nftables") {
+        return Ok(());
+    }
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let lab = &cluster.lab;
+    let web2 = lab.machine("web2")?;
+    let address = "address add 192.168.56.96/24 dev eth1";
+    web2.command("ip").args(address.split(' ')).succeed()?;
+    drop_packets(web2, "input", "ip daddr 192.168.56.96")?;
+    let file = DEFAULT_CONFIG.with("vip.0.address", "192.168.56.96");
+    assert_has(
+        &reload_all(lab, &file, 1)?,
+        "192.168.56.96 of `vi_1` is used by a machine outside the cluster",
     );
     Ok(())
 }
@@ -338,6 +398,13 @@ fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
         &reload_all(lab, &format!("{DEFAULT_CONFIG}{mistyped}"), 0)?,
         "`db` listens at 192.168.56.96:81, which is neither a VIP",
     );
+    let circle = DEFAULT_CONFIG
+        .with("service.0.backend.1.address", "192.168.56.69:80")
+        .with("service.0.backend.0.address", "192.168.56.69:80");
+    assert_has(
+        &reload_all(lab, &circle, 1)?,
+        "only chinthe itself listens there",
+    );
     let wrong_port = DEFAULT_CONFIG.with("service.0.backend.0.address", "192.168.56.11:81");
     assert_has(
         &reload_all(lab, &wrong_port, 0)?,
@@ -368,12 +435,17 @@ fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
     ha2.command().args(["maint", "myweb/web1"]).succeed()?;
     let renamed = DEFAULT_CONFIG.with("service.0.backend.0.name", "first");
     assert_has(
-        &reload_all(lab, &renamed, 0)?,
-        "gets clients again under its new name `myweb/first`",
+        &reload_all(lab, &renamed, 1)?,
+        "loses it under its new name `myweb/first`",
     );
+    let swapped = DEFAULT_CONFIG
+        .with("service.0.backend.0.name", "web2")
+        .with("service.0.backend.1.name", "web1");
+    assert_has(&reload_all(lab, &swapped, 1)?, "its new name `myweb/web2`");
+    reload_all(lab, DEFAULT_CONFIG, 0)?;
 
     assert_has(
-        &reload_all(lab, &DEFAULT_CONFIG.without("service.0.backend"), 0)?,
+        &reload_all(lab, &DEFAULT_CONFIG.without("service.0.backend"), 1)?,
         "removes the last usable backend",
     );
     Ok(())

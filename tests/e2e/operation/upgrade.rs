@@ -16,7 +16,7 @@ use crate::support::cluster::{self, CHINTHE, Cluster, DEFAULT_CONFIG, WAIT_TIMEO
 use crate::support::echo::{assert_all_survive, listen_on};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::problems::await_none;
+use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{INSTALLED, install};
@@ -32,14 +32,18 @@ pub(super) const TESTS: &[Test] = &[
         .long(),
     test_fn!(a_single_node_reloads_all_options_and_keeps_overrides_and_health).long(),
     test_fn!(a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes).long(),
-    test_fn!(old_connections_outlast_a_planned_move_but_not_their_drain_timeout)
+    test_fn!(connections_outlast_upgrades_also_on_a_former_holder_and_with_a_short_drain_timeout)
         .rewrites_packets()
         .long(),
     test_fn!(a_cluster_gets_new_daemons_on_all_nodes_or_on_none).long(),
     test_fn!(a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash).long(),
+    test_fn!(a_new_binary_starts_with_the_running_configuration_if_the_file_is_refused),
     test_fn!(events_continue_through_two_upgrades).long(),
     test_fn!(a_long_interval_keeps_vip_and_connections).long(),
     test_fn!(a_rolling_upgrade_from_the_previous_release_loses_nothing).long(),
+    test_fn!(a_majority_keeps_its_vip_in_a_rolling_upgrade_that_raises_hang_timeout).long(),
+    test_fn!(a_backup_removes_no_port_while_the_holder_has_the_previous_release).long(),
+    test_fn!(an_upgrade_from_the_previous_release_applies_only_an_accepted_file).long(),
 ];
 
 /// Runs a command of this version on a node. Returns its output, or its error message.
@@ -125,8 +129,11 @@ fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Ou
         sessions.push(cluster.lab.sessions(5)?);
         old.push(upgrade(node)?);
     }
+    cluster.wait_for("the old daemons to end", || {
+        old.iter().copied().all(has_ended)
+    })?;
     let open = || cluster::sum(ha1, "chinthe_service_connections_active", &[]).unwrap_or_default();
-    cluster.wait_for("the old connections to be counted", || {
+    cluster.wait_for("the moved connections to be counted", || {
         open() >= 5.0 * sessions.len() as f64
     })?;
     assert_untouched(&cluster, began, term)?;
@@ -135,9 +142,6 @@ fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Ou
             scope.spawn(|| assert_all_survive(sessions));
         }
     });
-    cluster.wait_for("the old daemons to end", || {
-        old.iter().copied().all(has_ended)
-    })?;
     cluster.wait_for("a status without problems", || {
         run(ha1, &["status"]).is_ok()
     })?;
@@ -329,7 +333,9 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
     Ok(())
 }
 
-fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: Sandbox) -> Outcome {
+fn connections_outlast_upgrades_also_on_a_former_holder_and_with_a_short_drain_timeout(
+    sandbox: Sandbox,
+) -> Outcome {
     let (cluster, ..) = start(sandbox, 2, ConfigSource::Proxied)?;
     let ha1 = cluster.node("ha1")?;
     let ha2 = cluster.node("ha2")?;
@@ -342,11 +348,12 @@ fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: S
         ha2,
         &file(ha2)?.with_options("service.*", "drain_timeout = '2s'"),
     )?;
-    let expiring = cluster.lab.sessions(10)?;
+    let later = cluster.lab.sessions(10)?;
     let old = upgrade(ha2)?;
     cluster.wait_for("the old daemon to end", || has_ended(old))?;
+    answers(&cluster, Instant::now() + Duration::from_secs(3), 1)?;
     assert_all_survive(lasting);
-    assert!(expiring.finish().survived < 10);
+    assert_all_survive(later);
     cluster.assert_one_answerer();
     Ok(())
 }
@@ -442,6 +449,59 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
     Ok(())
 }
 
+fn a_new_binary_starts_with_the_running_configuration_if_the_file_is_refused(
+    sandbox: Sandbox,
+) -> Outcome {
+    // The copy needs a file system of its own, because it would not fit into that of the sandbox.
+    // A machine sees only the mounts from before its start.
+    let copy = "/run/copy/chinthe";
+    fs::create_dir("/run/copy")?;
+    let mut mount = std::process::Command::new("mount");
+    mount.args(["-t", "tmpfs", "none", "/run/copy"]).succeed()?;
+    fs::copy(CHINTHE, copy)?;
+    let (cluster, began, term) = start(sandbox, 2, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
+    let before = digest(ha1)?;
+    let update = |node: &Node, text: &str| -> Result<String, Box<dyn Error>> {
+        let daemon = node.daemon()?;
+        let runs_copy = fs::read_link(format!("/proc/{daemon}/exe"))?.as_os_str() == copy;
+        install(if runs_copy { CHINTHE } else { copy })?;
+        fs::write(node.config(), text)?;
+        let printed = run(node, &["upgrade", "--if-new"])?;
+        assert_ne!(node.daemon()?, daemon);
+        Ok(printed)
+    };
+    let other_port = DEFAULT_CONFIG.with("service.0.listen.0", "0.0.0.0:8");
+    for (node, text, reason) in [
+        (ha2, other_port.clone(), "removes 192.168.56.69:80/tcp"),
+        (ha1, other_port, "removes 192.168.56.69:80/tcp"),
+        (
+            ha1,
+            DEFAULT_CONFIG.renamed("vip.0.priority", "priorty"),
+            "unknown key",
+        ),
+    ] {
+        let printed = update(node, &text)?;
+        assert!(
+            printed.contains("with the running configuration") && printed.contains(reason),
+            "{printed}"
+        );
+        let status = run(node, &["status"]).expect_err("the file is a problem");
+        assert!(
+            status.contains("has refused") && status.contains(reason),
+            "{status}"
+        );
+        assert_eq!(digest(node)?, before);
+    }
+    for node in [ha1, ha2] {
+        update(node, &DEFAULT_CONFIG.with("vip.0.priority.ha1", 102))?;
+        assert_ne!(digest(node)?, before);
+    }
+    await_none(&cluster.lab, &["ha1", "ha2"])?;
+    assert_untouched(&cluster, began, term)
+}
+
 fn a_long_interval_keeps_vip_and_connections(sandbox: Sandbox) -> Outcome {
     let (cluster, began, term) = start(sandbox, 2, ConfigSource::Proxied)?;
     let ha1 = cluster.node("ha1")?;
@@ -461,7 +521,7 @@ fn a_long_interval_keeps_vip_and_connections(sandbox: Sandbox) -> Outcome {
 }
 
 /// The binary of the previous release. Without one, the test is reported as skipped.
-fn previous_release() -> Option<OsString> {
+pub(super) fn previous_release() -> Option<OsString> {
     let previous = env::var_os("CHINTHE_PREVIOUS");
     if previous.is_none() {
         println!("skipped: CHINTHE_PREVIOUS names no binary; `tests/run --long` sets it");
@@ -469,8 +529,89 @@ fn previous_release() -> Option<OsString> {
     previous
 }
 
-/// A backup goes first. So each version is once the holder beside a backup of the other version.
+fn a_backup_removes_no_port_while_the_holder_has_the_previous_release(sandbox: Sandbox) -> Outcome {
+    let Some(previous) = previous_release() else {
+        return Ok(());
+    };
+    install(&previous)?;
+    let cluster = Cluster::of(cluster::with_file(sandbox, DEFAULT_CONFIG).program(INSTALLED))?;
+    ready(&cluster)?;
+    let ha2 = cluster.node("ha2")?;
+    let before = digest(ha2)?;
+    install(CHINTHE)?;
+    fs::write(
+        ha2.config(),
+        DEFAULT_CONFIG.with("service.0.listen.0", "0.0.0.0:8"),
+    )?;
+    upgrade(ha2)?;
+    await_problem(
+        &cluster.lab,
+        "ha2",
+        "reload_refused",
+        &["removes an address or a port"],
+    )?;
+    assert_eq!(digest(ha2)?, before);
+    Ok(())
+}
+
+fn an_upgrade_from_the_previous_release_applies_only_an_accepted_file(sandbox: Sandbox) -> Outcome {
+    let Some(previous) = previous_release() else {
+        return Ok(());
+    };
+    install(&previous)?;
+    let cluster = Cluster::of(cluster::with_file(sandbox, DEFAULT_CONFIG).program(INSTALLED))?;
+    ready(&cluster)?;
+    let began = Instant::now();
+    answers(&cluster, began, 10)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
+    install(CHINTHE)?;
+    fs::write(
+        ha1.config(),
+        DEFAULT_CONFIG.with("service.0.listen.0", "0.0.0.0:8"),
+    )?;
+    upgrade(ha1)?;
+    await_problem(
+        &cluster.lab,
+        "ha1",
+        "reload_refused",
+        &["removes 192.168.56.69:80/tcp"],
+    )?;
+    fs::write(
+        ha2.config(),
+        DEFAULT_CONFIG.with_options("service.0.backend.0", "weight = 7"),
+    )?;
+    upgrade(ha2)?;
+    cluster.wait_for("the new weight", || {
+        backend(ha2, "web1").is_ok_and(|web1| web1["weight"] == 7)
+    })?;
+    answers(&cluster, began, 20)?;
+    Ok(())
+}
+
 fn a_rolling_upgrade_from_the_previous_release_loses_nothing(sandbox: Sandbox) -> Outcome {
+    upgrade_from_previous_release(sandbox, Duration::ZERO, |file| file)
+}
+
+/// With a notify command, the default of `hang_timeout` is 2 s in 0.7.0, and 3 s in this version.
+/// The grants of a majority last that long, so each mix of versions has to outlast several of them.
+fn a_majority_keeps_its_vip_in_a_rolling_upgrade_that_raises_hang_timeout(
+    sandbox: Sandbox,
+) -> Outcome {
+    upgrade_from_previous_release(sandbox, Duration::from_secs(7), |file| {
+        assert!(!file.contains("hang_timeout") && !file.contains("dead_interval"));
+        file.with_options("cluster", "quorum = 'majority'")
+            .with_options("vip.0", "notify_master = ['/bin/true']")
+    })
+}
+
+/// A backup goes first. So each version is once the holder beside a backup of the other version.
+/// `edit` changes the file, and each mix of versions runs for at least `pause`.
+fn upgrade_from_previous_release(
+    sandbox: Sandbox,
+    pause: Duration,
+    edit: fn(String) -> String,
+) -> Outcome {
     let Some(previous) = previous_release() else {
         return Ok(());
     };
@@ -483,7 +624,7 @@ fn a_rolling_upgrade_from_the_previous_release_loses_nothing(sandbox: Sandbox) -
         let text = file(node)?
             .with("vip.0.track.0.weight", 30)
             .with_options("service.1.backend.0", "max_connections = 2");
-        fs::write(node.config(), text)?;
+        fs::write(node.config(), edit(text))?;
         node.start()?;
     }
     let cluster = Cluster::watch(lab)?;
@@ -497,6 +638,7 @@ fn a_rolling_upgrade_from_the_previous_release_loses_nothing(sandbox: Sandbox) -
         sessions.push(cluster.lab.sessions(5)?);
         upgrade(cluster.node(name)?)?;
         upgraded.push(name);
+        answers(&cluster, Instant::now() + pause, 1)?;
         for node in cluster.lab.nodes() {
             let is_upgraded = upgraded.contains(&node.name());
             let program = if is_upgraded {
@@ -515,13 +657,11 @@ fn a_rolling_upgrade_from_the_previous_release_loses_nothing(sandbox: Sandbox) -
                     status.matches(env!("CARGO_PKG_VERSION")).count() >= upgraded.len()
                 })
             })?;
-            // A node of the previous version has only its own events.
-            let expected = if is_upgraded { upgraded.len() } else { 0 };
             let what = format!("the events of {} after the upgrade of {name}", node.name());
             cluster.wait_for(&what, || {
                 output("events").is_some_and(|events| {
                     events.contains("member.joined")
-                        && events.matches("node.upgraded").count() == expected
+                        && events.matches("node.upgraded").count() == upgraded.len()
                 })
             })?;
         }
@@ -549,7 +689,8 @@ fn events_continue_through_two_upgrades(sandbox: Sandbox) -> Outcome {
         later.matches("node.upgraded").count() == 2 && later.matches("config.reloaded").count() == 2
     })?;
     assert!(
-        later.starts_with(&events) && later.matches("member.joined").count() == 1,
+        later.starts_with(&events)
+            && later.matches("member.joined").count() == events.matches("member.joined").count(),
         "{later}"
     );
     Ok(())

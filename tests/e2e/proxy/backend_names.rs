@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, backend};
 use crate::support::harness::{Outcome, Test, peers_are_required, test_fn};
 use crate::support::program::Program;
-use crate::support::reload::{file, force};
+use crate::support::reload::{change, file, force};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(
@@ -155,6 +155,13 @@ fn clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_it
         let is_shown = backend(ha1, "web").is_ok_and(|web| web["lookup_failure"].is_string());
         is_shown && ha1.log_text().contains(failed)
     })?;
+    let running = file(ha1)?;
+    let refusal = change(ha1, &running.replace("web.test", "new.test")).expect_err("it is refused");
+    assert!(
+        refusal.to_string().contains("/etc/resolv.conf"),
+        "{refusal}"
+    );
+    change(ha1, &running)?;
     await_answers(&cluster, began, &["web1", "web2"])?;
     // The health checks of the last known addresses continue.
     cluster.lab.web("web1")?.stop()?;

@@ -178,12 +178,11 @@ fn without_any_backend_a_client_is_accepted_and_closed(sandbox: Sandbox) -> Outc
     }
     // The last clients that wait are closed when the queue timeout is over.
     let waiting = Instant::now();
+    // A client gets a reset if its request has arrived by then.
+    let closed =
+        |kind: &ExchangeFailure| matches!(kind, ExchangeFailure::Empty | ExchangeFailure::Reset);
     cluster.wait_for("the end of the queue timeout", || {
-        cluster
-            .client
-            .tally(waiting)
-            .failures
-            .contains_key(&ExchangeFailure::Empty)
+        cluster.client.tally(waiting).failures.keys().any(closed)
     })?;
     let down = Instant::now();
     cluster.wait_for("clients to be turned away", || {
@@ -191,8 +190,6 @@ fn without_any_backend_a_client_is_accepted_and_closed(sandbox: Sandbox) -> Outc
     })?;
     cluster.parts.client.finish();
     let tally = cluster.client.tally(down);
-    let closed =
-        |kind: &ExchangeFailure| matches!(kind, ExchangeFailure::Empty | ExchangeFailure::Reset);
     assert!(
         tally.answered() == 0 && tally.failures.keys().all(closed),
         "{tally:?}"

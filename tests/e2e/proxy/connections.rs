@@ -168,7 +168,13 @@ fn talk(stream: &mut TcpStream, case: &str) -> io::Result<()> {
         stream.read_exact(&mut [0; 6])?;
         return SockRef::from(&*stream).set_linger(Some(Duration::ZERO));
     }
-    stream.read_to_end(&mut Vec::new()).map(drop)
+    match stream.read_to_end(&mut Vec::new()) {
+        // chinthe resets a client that gets no reply.
+        Err(error) if error.kind() == io::ErrorKind::ConnectionReset && case != "complete" => {
+            Ok(())
+        }
+        other => other.map(drop),
+    }
 }
 
 /// The backend's part.

@@ -5,13 +5,15 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
-use chinthe_lab::{Lab, Sandbox};
+use chinthe_lab::{Lab, Sandbox, holds_within};
 
 use crate::support::cluster::{self, WAIT_TIMEOUT, holder, sum};
 use crate::support::echo::listen_on;
-use crate::support::edit::Edit;
+use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
+use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
@@ -21,6 +23,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_mail_server_does_not_log_its_checks).long(),
     test_fn!(postgres_does_not_log_checks_that_it_accepts).long(),
     test_fn!(mariadb_does_not_block_a_node_because_of_its_checks).long(),
+    test_fn!(a_tls_check_accepts_any_key_and_names_a_cipher_that_it_lacks).long(),
+    test_fn!(a_check_that_has_passed_on_two_nodes_is_not_taken_for_that_of_a_primary).long(),
     test_fn!(a_check_for_one_node_is_no_problem_while_one_node_passes_it).long(),
     test_fn!(a_command_gets_the_backend_and_decides).long(),
 ];
@@ -570,7 +574,12 @@ fn mariadb_does_not_block_a_node_because_of_its_checks(sandbox: Sandbox) -> Outc
     let log = directory.join("mariadb.log");
     let mut server = web1.command("mariadbd");
     server
-        .args(["--no-defaults", "--max-connect-errors=5", "--socket"])
+        .args([
+            "--no-defaults",
+            "--max-connect-errors=5",
+            "--performance-schema=1",
+            "--socket",
+        ])
         .arg(&socket)
         .arg(&data)
         .args(small);
@@ -594,7 +603,70 @@ fn mariadb_does_not_block_a_node_because_of_its_checks(sandbox: Sandbox) -> Outc
         !lines.iter().any(|line| line.contains("monitor")),
         "{lines:#?}"
     );
+
+    // For an unknown user, the server imitates one of its accounts. Here most have the same method.
+    let query = |text: &str| {
+        let mut client = web1.command("mariadb");
+        client
+            .args(["--no-defaults", "-N", "-uroot", "-S"])
+            .arg(&socket)
+            .args(["-e", text])
+            .succeed()
+    };
+    query("INSTALL SONAME 'auth_ed25519'; INSTALL SONAME 'auth_pam_v1'")?;
+    let ed25519 = "ed25519 USING PASSWORD('x')";
+    for method in [
+        ed25519,
+        "pam",
+        &format!("unix_socket OR mysql_native_password USING PASSWORD('x') OR {ed25519}"),
+    ] {
+        let users = (0..200).map(|number| {
+            format!("CREATE OR REPLACE USER app{number}@'%' IDENTIFIED VIA {method};")
+        });
+        query(&users.collect::<Vec<_>>().concat())?;
+        await_verdicts(&lab, &cases[..1], 10.0)?;
+        let errors =
+            query("SELECT SUM(COUNT_HANDSHAKE_ERRORS) FROM performance_schema.host_cache")?;
+        assert_eq!(errors.trim(), "0", "{method}");
+    }
     Ok(())
+}
+
+fn a_tls_check_accepts_any_key_and_names_a_cipher_that_it_lacks(sandbox: Sandbox) -> Outcome {
+    if !is_installed("openssl", "openssl") {
+        return Ok(());
+    }
+    let cases = [
+        up("p521", 441, "type = 'tls'"),
+        up("pss", 443, "type = 'tls'"),
+        down(
+            "cbc",
+            444,
+            "type = 'tls'",
+            "no TLS: the server refuses the handshake",
+        ),
+        up("cbc-hello", 444, "type = 'tls-hello'"),
+    ];
+    let lab = start(sandbox, &cases)?;
+    for (port, key, options) in [
+        (441, "ec -pkeyopt ec_paramgen_curve:P-521", ""),
+        (443, "rsa-pss", ""),
+        (444, "rsa:2048", "-tls1_2 -cipher ECDHE-RSA-AES128-SHA"),
+    ] {
+        let script = format!(
+            "cd /run/chinthe; openssl req -x509 -newkey {key} -nodes -keyout {port}.key -out {port}.crt -subj /CN=web1
+             exec openssl s_server -quiet -www -accept {port} -key {port}.key -cert {port}.crt {options}"
+        );
+        run(
+            lab.machine("web1")?.command("sh").args(["-ec", &script]),
+            &lab.logs().join("sites.log"),
+        )?;
+    }
+    await_verdicts(&lab, &cases, 2.0)?;
+    let status = || lab.node("ha1")?.command().arg("status").exit_with(&[0, 3]);
+    Ok(lab.wait_for("the hint", WAIT_TIMEOUT, || {
+        status().is_ok_and(|text| text.contains("tls-hello\""))
+    })?)
 }
 
 fn a_command_gets_the_backend_and_decides(sandbox: Sandbox) -> Outcome {
@@ -647,6 +719,31 @@ listen = ["0.0.0.0:5000"]
 check = { interval = "100ms", passes_on = "one" }
 backend = [{ name = "local", address = "127.0.0.1:8008" }]
 "#;
+
+fn a_check_that_has_passed_on_two_nodes_is_not_taken_for_that_of_a_primary(
+    sandbox: Sandbox,
+) -> Outcome {
+    let check = "[[check]]\nname = 'web'\ncommand = ['test', '!', '-e', '/run/chinthe/dead']\ninterval = '100ms'\n";
+    let file = cluster::DEFAULT_CONFIG
+        .with_item("vip.0.track.0", toml("{ check = 'web', weight = 0 }"))
+        + check;
+    let lab = cluster::with_file(sandbox, file).start()?;
+    let ha1 = lab.node("ha1")?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    let has_hint = || {
+        ha1.status()
+            .is_ok_and(|status| status.to_string().contains("set `passes_on"))
+    };
+    assert!(!holds_within(Duration::from_secs(2), has_hint));
+    // Only ha2 can tell the restarted node about the past.
+    ha1.terminate()?;
+    ha1.wait_exit(WAIT_TIMEOUT)?;
+    fs::write(ha1.machine().run_directory().join("dead"), "")?;
+    ha1.start()?;
+    await_problem(&lab, "ha1", "check_fails", &["`ha1`"])?;
+    assert!(!holds_within(Duration::from_secs(2), has_hint));
+    Ok(())
+}
 
 fn a_check_for_one_node_is_no_problem_while_one_node_passes_it(sandbox: Sandbox) -> Outcome {
     let lab = cluster::with_file(sandbox, ON_ONE_NODE).start()?;

@@ -8,6 +8,7 @@ mod dns;
 mod health_checks;
 mod one_writer;
 mod postgres_switchover;
+mod server_names;
 mod shared_ports;
 mod sustained;
 mod udp;
@@ -23,6 +24,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     sustained::TESTS,
     udp::TESTS,
     dns::TESTS,
+    server_names::TESTS,
     shared_ports::TESTS,
     postgres_switchover::TESTS,
     one_writer::TESTS,

@@ -20,7 +20,7 @@ pub(super) const TESTS: &[Test] = &[
         .rewrites_packets(),
     test_fn!(a_node_that_starts_gives_the_primary_no_client_before_its_rise).long(),
     test_fn!(clients_that_use_up_the_source_ports_do_not_mark_the_primary_as_down).long(),
-    test_fn!(an_old_daemon_closes_its_sessions_at_an_address_that_a_reload_removes).long(),
+    test_fn!(moved_sessions_are_closed_at_an_address_that_a_reload_removes).long(),
 ];
 
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -140,9 +140,7 @@ fn clients_that_use_up_the_source_ports_do_not_mark_the_primary_as_down(
 }
 
 /// The primary moves to the other machine, first alone and then with another name for the service.
-fn an_old_daemon_closes_its_sessions_at_an_address_that_a_reload_removes(
-    sandbox: Sandbox,
-) -> Outcome {
+fn moved_sessions_are_closed_at_an_address_that_a_reload_removes(sandbox: Sandbox) -> Outcome {
     let lab = create(sandbox, 2)?;
     let ha1 = lab.node("ha1")?;
     serve(lab.machine("web1")?)?;

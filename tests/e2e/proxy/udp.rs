@@ -414,15 +414,15 @@ fn a_reload_changes_the_protocol_of_a_port(sandbox: Sandbox) -> Outcome {
     assert_eq!(exchange(&clients, "x")?, [2]);
     let udp = fs::read_to_string(node.config())?;
     fs::write(node.config(), udp.with("service.0.protocol", "tcp"))?;
-    // Without a backend that accepts TCP, the reload would be refused.
     let _backend = listen_on(node.machine(), "127.0.0.1:5302")?;
-    node.reload()?;
+    // Each reload closes a port that has had a client.
+    tell(&lab, &["reload", "--force"])?;
     wait_for_metric(&lab, "chinthe_service_connections_active", 0)?;
     node.machine()
         .namespace()
         .within(|| TcpStream::connect("127.0.0.1:54"))?;
     fs::write(node.config(), udp)?;
-    node.reload()?;
+    tell(&lab, &["reload", "--force"])?;
     clients[0].set_read_timeout(Some(Duration::from_millis(100)))?;
     Ok(lab.wait_for("an answer", WAIT_TIMEOUT, || {
         exchange(&clients, "x").is_ok()

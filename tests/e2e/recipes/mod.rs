@@ -5,6 +5,7 @@
 mod beside_haproxy;
 mod client;
 mod cloud;
+mod consul;
 mod dns;
 mod galera;
 mod http;
@@ -29,6 +30,9 @@ use crate::support::servers::run;
 
 pub(crate) const TESTS: &[Test] = &[
     test_fn!(dns::answers_over_udp_and_tcp_through_each_fault)
+        .long()
+        .within(LIMIT),
+    test_fn!(consul::spreads_the_clients_over_all_servers_and_deploys_without_a_failure)
         .long()
         .within(LIMIT),
     test_fn!(http::with_an_unchanged_haproxy_answers_through_each_fault)

@@ -20,7 +20,7 @@ use crate::support::host;
 use crate::support::program::Program;
 use crate::support::servers::{as_postgres, postgres_programs};
 
-/// Longer than the default of `timeout.client` and `timeout.server`.
+/// Longer than the idle timeouts of 50 s that most files of HAProxy have.
 const IDLE_SECONDS: u32 = 52;
 
 /// A little more than twice the `loop_wait` of the recipe.

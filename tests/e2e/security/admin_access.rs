@@ -1,4 +1,4 @@
-//! `admin.node_port`: what other machines reach, with and without TLS.
+//! `admin.node_port` and `admin.listen`: what other machines reach, with and without TLS.
 
 use std::error::Error;
 use std::fs;
@@ -18,6 +18,7 @@ use crate::support::prometheus::{Prometheus, QUICK};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_node_port_allows_only_its_level_and_is_closed_on_the_vip),
+    test_fn!(other_machines_get_only_node_access_at_listen_unless_they_have_the_token),
     test_fn!(prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate).long(),
 ];
 
@@ -123,6 +124,39 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
         assert!(refusal.contains("a token is required"), "{refusal}");
         connections().arg("--token-file").arg(&token).succeed()?;
     }
+    Ok(())
+}
+
+fn other_machines_get_only_node_access_at_listen_unless_they_have_the_token(
+    sandbox: Sandbox,
+) -> Outcome {
+    let token = sandbox.directory().join("token");
+    fs::write(&token, TOKEN)?;
+    Command::new("chmod").arg("600").arg(&token).succeed()?;
+    let file = format!(
+        "{DEFAULT_CONFIG}\n[admin]\nlisten = '0.0.0.0:7781'\ntoken_file = '{}'\n",
+        token.display()
+    );
+    let cluster = Cluster::of(cluster::with_file(sandbox, file.clone()))?;
+    let (ha1, ha2) = (cluster.node("ha1")?, cluster.node("ha2")?);
+    let ask_ha1 = |from: &Node, words: &[&str]| {
+        let mut command = from.command();
+        command.args(words).args(["--admin", HA1]);
+        command
+    };
+    ask_ha1(ha1, &["events"]).succeed()?;
+    let refusal = ask_ha1(ha2, &["events"]).exit_with(&[1])?;
+    assert!(refusal.contains("need the token"), "{refusal}");
+    // A drain also reads the status.
+    for words in [&["events"][..], &["drain", "myweb/web1"]] {
+        ask_ha1(ha2, words)
+            .arg("--token-file")
+            .arg(&token)
+            .succeed()?;
+    }
+    fs::write(ha1.config(), file + "node_access = 'read'\n")?;
+    ha1.command().arg("reload").succeed()?;
+    ask_ha1(ha2, &["events"]).succeed()?;
     Ok(())
 }
 

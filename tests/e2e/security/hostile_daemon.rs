@@ -512,6 +512,7 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
                 next: Some(mac),
                 steps: u8::MAX,
                 is_in_doubt: true,
+                shares_new_clients: false,
             }),
             VipOrder::Route {
                 until: Some(forever),

@@ -10,13 +10,14 @@ use chinthe_lab::{Node, Sandbox};
 
 use crate::support::cluster::{self, Cluster, transitions};
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::problems::problems;
+use crate::support::problems::{await_listed, problems};
 use crate::support::program::Program;
 use crate::support::reload::answers;
 
-pub(super) const TESTS: &[Test] = &[test_fn!(
-    a_rotation_waits_for_all_nodes_and_causes_no_transition
-)];
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(a_rotation_waits_for_all_nodes_and_causes_no_transition),
+    test_fn!(the_status_names_a_byte_order_mark_in_the_secret_until_it_is_removed),
+];
 
 /// Starts `chinthe secret rotate`.
 fn rotate(node: &Node, secret: &[u8]) -> Result<Child, Box<dyn std::error::Error>> {
@@ -67,6 +68,27 @@ fn await_change(cluster: &Cluster, expected: usize) -> Outcome {
         )?;
     }
     Ok(())
+}
+
+fn the_status_names_a_byte_order_mark_in_the_secret_until_it_is_removed(
+    sandbox: Sandbox,
+) -> Outcome {
+    const KIND: &str = "secret_has_invisible_character";
+    let lab = cluster::default_cluster(sandbox).nodes(1).start()?;
+    let ha1 = lab.node("ha1")?;
+    lab.wait_for("ha1 to start", cluster::WAIT_TIMEOUT, || {
+        cluster::is_ready(ha1)
+    })?;
+    let clean = fs::read(ha1.secret())?;
+    let saved = [b"\xef\xbb\xbf", &clean[..]].concat();
+    assert_eq!(rotate(ha1, &saved)?.wait()?.code(), Some(1));
+    fs::write(ha1.secret(), saved)?;
+    ha1.command().arg("reload").succeed()?;
+    await_listed(&lab, "ha1", KIND, &["U+FEFF (byte order mark)"])?;
+    fs::write(ha1.secret(), clean)?;
+    ha1.command().arg("reload").succeed()?;
+    let is_gone = || problems(ha1).is_ok_and(|all| all.iter().all(|(kind, _)| kind != KIND));
+    Ok(lab.wait_for("the note to end", cluster::WAIT_TIMEOUT, is_gone)?)
 }
 
 fn a_rotation_waits_for_all_nodes_and_causes_no_transition(sandbox: Sandbox) -> Outcome {

@@ -107,6 +107,11 @@ impl Browser {
     /// Clicks on an element. It must be visible and not covered.
     pub(crate) fn click(&self, selector: &str) -> Result<(), Box<dyn Error>> {
         let element = self.find(selector)?;
+        // The edges of the window have the verdict and the result of an action.
+        let selector = json!(selector);
+        self.run(&format!(
+            "document.querySelector({selector}).scrollIntoView({{ block: 'center' }})"
+        ))?;
         self.post(&format!("/element/{element}/click"), &json!({}))
             .map(drop)
     }

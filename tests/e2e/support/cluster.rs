@@ -166,9 +166,10 @@ impl Cluster {
             let leased = node
                 .machine()
                 .command("ip")
-                .args(["address", "show", "dev", "lo", "dynamic"])
+                .args(["-oneline", "address", "show", "dynamic"])
                 .succeed();
-            leased.expect("ip works").is_empty()
+            let is_hidden = |line: &str| line.contains(": lo ") || line.contains(": chinthe-lo");
+            !leased.expect("ip works").lines().any(is_hidden)
         };
         self.wait_for("the end of the draining", || {
             self.lab.nodes().iter().all(is_drained)
@@ -322,7 +323,7 @@ pub(crate) fn transitions(node: &Node) -> Result<f64, LabError> {
 }
 
 /// Asserts that a machine has the VIP on no network, and waits until it has it nowhere. For a moment
-/// the address stays hidden on the loopback interface, so that the resets for its clients can leave.
+/// it stays hidden, so that the resets for its clients can leave.
 pub(crate) fn assert_released(lab: &Lab, machine: &Machine) -> Result<(), LabError> {
     let listing = machine
         .command("ip")

@@ -13,13 +13,14 @@ pub(crate) mod forwarded;
 pub(crate) mod guide;
 pub(crate) mod harness;
 pub(crate) mod host;
+pub(crate) mod mixed_traffic;
 pub(crate) mod nftables;
 pub(crate) mod problems;
 pub(crate) mod program;
 pub(crate) mod prometheus;
 pub(crate) mod racks;
 #[allow(dead_code, reason = "the simulator uses the other functions")]
-#[path = "../../sim/random.rs"]
+#[path = "../../sim/world/random.rs"]
 pub(crate) mod random_numbers;
 pub(crate) mod reload;
 pub(crate) mod servers;

@@ -1,33 +1,37 @@
-//! Real cores with ideal guards, on a network that delays and reorders messages but loses none. Each
-//! daemon has a proxy with one backend.
+//! Real cores with ideal guards, on a network that delays and reorders messages, and loses them only
+//! in a cut. Each node has a proxy for one server.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
 use chinthe_core::guard::VipOrder;
-use chinthe_core::limits::{self, OldDaemonLoads};
 use chinthe_core::{
-    AdminState, BackendLoad, BackendLoads, BackendShares, Core, EndpointId, Incarnation, Input,
-    LinkState, Message, Output, Override, OverrideStamp, OverrideTarget, OverrideValue, Settings,
-    Time, VipInstance, VipState, ideal_guard_reply,
+    AdminState, BackendId, CheckFailure, Core, HealthInput, Incarnation, Input, LinkState, Message,
+    NodeInput, Output, Override, OverrideStamp, OverrideTarget, OverrideValue, PeerInput, Settings,
+    Time, VipInput, VipInstance, VipState, ideal_guard_reply,
 };
 
 use super::oracle::{Census, Oracle};
+use super::proxy::{Client, Proxy, Stage};
+use super::queue::Visits;
 use super::{HANG_TIMEOUT, Layout, Setup, Stream, milliseconds};
-use crate::machine::{
+use crate::world::machine::{
     self, Clock, Common, Machine, SERVICE_ID, address, backend_address, backend_id, incarnation,
     mac, member, node_name, vip_name,
 };
-use crate::random::Random;
+use crate::world::random::Random;
 
 /// Clients come and go at multiples of this time.
 const STEP: Duration = milliseconds(5);
-/// The default `timeout.queue`.
-const QUEUE_TIMEOUT: Duration = milliseconds(5000);
+/// The default interval and timeout of a health check.
+const CHECK_TIME: Duration = milliseconds(2000);
+/// A connect that has lasted this long is overdue.
+const OVERDUE_TIME: Duration = milliseconds(200);
+/// The connections of a pool outlast each test.
+pub(super) const POOL_TIME: Duration = milliseconds(3_600_000);
 /// Connections that are opened this shortly before a move may exceed the limit.
 const EXCUSED_TIME: Duration = milliseconds(200);
-const OLD_REPORT_INTERVAL: Duration = milliseconds(100);
 /// The time in which all nodes get a new file or a command.
 const ROLLOUT_TIME: Duration = milliseconds(300);
 pub(super) const DIRECT_CLIENTS: usize = 3;
@@ -43,73 +47,36 @@ pub(super) enum Event {
     Reload(usize),
     /// Some clients connect to the node's own address.
     DirectClients(usize),
-    /// All nodes start that don't run, and all drains end.
+    /// All nodes get a file in which the backend has a new name.
+    Rename,
+    /// All nodes get a file without the backend.
+    Remove,
+    /// The server answers the health checks with an error, and keeps its connections.
+    Illness,
+    /// Nothing happens if there is a cut already.
+    Cut(usize, Cut),
+    /// All nodes start that don't run, the backend returns, and all drains and faults end.
     Repair,
+}
+
+/// What a node doesn't reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cut {
+    Server,
+    Clients,
+    Everything,
 }
 
 enum Delivery {
     Input(Box<Input>),
     File,
+    /// The health check that began at this time gets no reply.
+    CheckTimeout {
+        began_at: Time,
+        is_extra: bool,
+    },
     /// The handshake with a new daemon is complete, and the node advertises at once.
     Handshake,
-}
-
-struct Connection {
-    opened_at: Time,
-    ends_at: Time,
-    is_excused: bool,
-}
-
-#[derive(Default)]
-struct Proxy {
-    shares: BackendShares,
-    open: Vec<Connection>,
-    /// When each client has arrived, and for how long it will keep its connection.
-    waiting: VecDeque<(Time, Duration)>,
-}
-
-fn endpoint() -> EndpointId {
-    EndpointId::new(backend_address(0), backend_id(0))
-}
-
-impl Proxy {
-    fn loads(&self) -> BackendLoads {
-        let load = BackendLoad {
-            open: self.open.len() as u32,
-            waiting: self.waiting.len() as u32,
-        };
-        [(endpoint(), load)].into()
-    }
-
-    /// Returns the number of new connections.
-    fn admit(&mut self, now: Time) -> usize {
-        let places = self.shares.get(&endpoint()).map_or(0, |share| share.places);
-        let free = (places as usize).saturating_sub(self.open.len());
-        let count = free.min(self.waiting.len());
-        for (_, duration) in self.waiting.drain(..count) {
-            self.open.push(Connection {
-                opened_at: now,
-                ends_at: now + duration,
-                is_excused: false,
-            });
-        }
-        count
-    }
-
-    /// Returns whether a client has left.
-    fn remove_finished(&mut self, now: Time) -> bool {
-        let before = self.open.len() + self.waiting.len();
-        self.open.retain(|connection| now < connection.ends_at);
-        self.waiting.retain(|(at, _)| now < *at + QUEUE_TIMEOUT);
-        self.open.len() + self.waiting.len() < before
-    }
-}
-
-struct OldDaemon {
-    proxy: Proxy,
-    /// What the running daemon knows about it.
-    loads: OldDaemonLoads,
-    reports_at: Time,
 }
 
 struct Node {
@@ -117,52 +84,22 @@ struct Node {
     incarnation: Incarnation,
     wakes_at: Time,
     proxy: Proxy,
-    old: Vec<OldDaemon>,
     is_stopping: bool,
+    checks_at: Time,
+    is_checking: bool,
 }
 
 impl Node {
-    fn proxies(&mut self) -> impl Iterator<Item = &mut Proxy> {
-        let old = self.old.iter_mut().map(|old| &mut old.proxy);
-        old.chain([&mut self.proxy])
+    fn backend(&self) -> Option<BackendId> {
+        Some(self.core.services()[0].backends().first()?.id())
     }
 
-    fn count_clients(&mut self) -> usize {
-        let clients = |proxy: &mut Proxy| proxy.open.len() + proxy.waiting.len();
-        self.proxies().map(clients).sum()
-    }
-
-    /// Passes the core's shares to all proxies, and returns the node's loads.
-    fn divide_shares(&mut self) -> BackendLoads {
-        let shares = self.core.backend_shares();
-        let before: Vec<_> = self.old.iter().map(|old| old.loads.clone()).collect();
-        let mut old: Vec<_> = self.old.iter_mut().map(|old| &mut old.loads).collect();
-        self.proxy.shares = limits::shares_of_running_daemon(shares, &old);
-        let loads = limits::allot_shares_to_old_daemons(shares, self.proxy.loads(), &mut old);
-        for (old, before) in self.old.iter_mut().zip(before) {
-            if old.loads != before {
-                old.proxy.shares = limits::shares_of_old_daemon(&old.loads);
-            }
-        }
-        loads
-    }
-
-    fn read_old_daemons(&mut self, now: Time) {
-        let mut has_report = false;
-        self.old.retain_mut(|old| {
-            if now < old.reports_at {
-                return true;
-            }
-            has_report = true;
-            old.reports_at = now + OLD_REPORT_INTERVAL;
-            let loads = old.proxy.loads();
-            limits::shrink_shares_to_demand(&mut old.proxy.shares, &loads);
-            old.loads = limits::build_old_daemon_report(&old.proxy.shares, &loads);
-            old.proxy.open.len() + old.proxy.waiting.len() > 0
-        });
-        if has_report {
-            self.divide_shares();
-        }
+    fn update_proxy(&mut self) {
+        self.proxy.shares = self.core.backend_shares().clone();
+        let pool = self.core.services().pool(SERVICE_ID).unwrap_or_default();
+        let mut targets = pool.targets.iter().chain(&pool.fallback);
+        let target = targets.find(|target| !target.is_unchecked);
+        self.proxy.target = target.map(chinthe_core::PoolTarget::endpoint);
     }
 }
 
@@ -172,6 +109,12 @@ pub(super) struct Cluster {
     now: Time,
     /// The limit in the newest file.
     limit: usize,
+    /// The number in the backend's name, and whether the newest file has the backend.
+    backend: (usize, bool),
+    is_server_ill: bool,
+    cut: Option<(usize, Cut)>,
+    /// The node whose connections may not count, because of a cut, and until when.
+    excused: Option<(usize, Time)>,
     nodes: Vec<Option<Node>>,
     /// By their times and numbers.
     deliveries: BTreeMap<(Time, u64), (usize, Delivery)>,
@@ -184,6 +127,7 @@ pub(super) struct Cluster {
     /// How many connections each node has opened.
     pub(super) admitted: Vec<usize>,
     pub(super) oracle: Oracle,
+    pub(super) visits: Visits,
 }
 
 impl Cluster {
@@ -194,6 +138,11 @@ impl Cluster {
             random: Random::new(seed),
             now: Time::ZERO + milliseconds(10_000),
             limit: setup.limit,
+            backend: (0, true),
+            is_server_ill: false,
+            cut: None,
+            excused: None,
+            visits: Visits::default(),
             nodes: (0..setup.nodes).map(|_| None).collect(),
             deliveries: BTreeMap::new(),
             last_number: 0,
@@ -215,7 +164,7 @@ impl Cluster {
         let (found_at, finding) = self.oracle.finding.as_ref()?;
         let mut text = format!("at {found_at:?} {finding}\n  {:?}\n", self.setup);
         let end = self.timeline.partition_point(|(at, _)| at <= found_at);
-        for (at, line) in &self.timeline[end.saturating_sub(6)..end] {
+        for (at, line) in &self.timeline[end.saturating_sub(12)..end] {
             writeln!(text, "  {at:?} {line}").expect("a string takes any text");
         }
         Some(text)
@@ -225,6 +174,7 @@ impl Cluster {
         let end = self.now + time;
         while self.now < end {
             self.run_cores_to(self.now + STEP);
+            self.run_checks();
             self.run_proxies();
         }
     }
@@ -239,13 +189,20 @@ impl Cluster {
     }
 
     /// The nodes to which the network delivers new clients.
-    fn serving(&self) -> Vec<usize> {
+    pub(super) fn serving(&self) -> Vec<usize> {
         let serves = |node: &Node| match self.setup.layout {
             Layout::WithoutVip => !node.is_stopping,
             _ => node.core.vips().iter().any(VipInstance::gets_clients),
         };
         let serving = self.running().filter(|(_, node)| serves(node));
-        serving.map(|(index, _)| index).collect()
+        let serving = serving.map(|(index, _)| index);
+        serving
+            .filter(|index| self.reaches(*index, Cut::Clients))
+            .collect()
+    }
+
+    fn reaches(&self, index: usize, what: Cut) -> bool {
+        self.cut != Some((index, what)) && self.cut != Some((index, Cut::Everything))
     }
 
     /// The holder of the first VIP.
@@ -281,17 +238,46 @@ impl Cluster {
         if let Some(index) = nodes.get(self.random.below(nodes.len()))
             && let Some(node) = &mut self.nodes[*index]
         {
-            node.proxy.waiting.push_back((self.now, duration));
+            let vip = node.core.vips().iter().find(|vip| vip.gets_clients());
+            node.proxy.waiting.push_back(Client {
+                number: self.visits.record_arrival(self.now, duration),
+                arrived_at: self.now,
+                duration,
+                vip: vip.map(VipInstance::id),
+            });
             self.oracle.record_change(self.now);
+        }
+    }
+
+    /// Gives one of the serving nodes `count` clients that stay.
+    pub(super) fn add_pool(&mut self, count: usize) {
+        self.note(format!("a pool of {count}"));
+        let serving = self.serving();
+        let node = serving.get(self.random.below(serving.len())).copied();
+        for _ in 0..count {
+            self.add_client(node.as_slice(), POOL_TIME);
+        }
+    }
+
+    /// Lets the clients of a node give up that they don't reach. Pools connect again.
+    fn lose_clients(&mut self, index: usize) {
+        let Some(node) = &mut self.nodes[index] else {
+            return;
+        };
+        let lost = node.proxy.lose_clients(self.now);
+        let pooled = lost.iter().filter(|one| one.duration >= POOL_TIME / 2);
+        let count = pooled.count();
+        if count > 0 {
+            self.add_pool(count);
         }
     }
 
     /// Each open or waiting client leaves with this probability, per mille.
     pub(super) fn close_connections(&mut self, chance: u32) {
         self.note(format!("{chance} of 1000 clients leave"));
-        for proxy in self.nodes.iter_mut().flatten().flat_map(Node::proxies) {
+        for Node { proxy, .. } in self.nodes.iter_mut().flatten() {
             for connection in &mut proxy.open {
-                if self.random.per_mille(chance) {
+                if self.random.per_mille(chance) && connection.stage == Stage::Live {
                     connection.ends_at = self.now;
                 }
             }
@@ -302,9 +288,14 @@ impl Cluster {
 
     fn run_proxies(&mut self) {
         let now = self.now;
-        if let Some(Stream { percent, duration }) = self.stream {
+        if let Some(Stream {
+            percent,
+            duration,
+            places,
+        }) = self.stream
+        {
             let serving = self.serving();
-            let per_mille = self.limit * percent * 10 * STEP.as_millis() as usize
+            let per_mille = places.unwrap_or(self.limit) * percent * 10 * STEP.as_millis() as usize
                 / duration.as_millis() as usize;
             // Many draws with a small chance each, so that the arrivals vary as independent ones do.
             let draws = per_mille / 100 + 1;
@@ -314,29 +305,40 @@ impl Cluster {
                 }
             }
         }
+        if let Some((index, Cut::Clients | Cut::Everything)) = self.cut
+            && !self.serving().is_empty()
+        {
+            self.lose_clients(index);
+        }
         let holder = self.only_holder();
         let mut has_admitted = false;
-        for (index, node) in self.nodes.iter_mut().enumerate() {
-            let Some(node) = node else { continue };
-            let running = node.old.len();
-            for (position, proxy) in node.proxies().enumerate() {
-                if proxy.remove_finished(now) {
-                    self.oracle.record_change(now);
-                    if holder != Some(index) || position != running {
-                        self.oracle.record_change_elsewhere(now);
-                    }
-                }
-            }
-            node.read_old_daemons(now);
-            let admitted: usize = node.proxies().map(|proxy| proxy.admit(now)).sum();
-            self.admitted[index] += admitted;
-            has_admitted |= admitted > 0;
+        for index in 0..self.setup.nodes {
+            has_admitted |= self.run_proxy(index, holder == Some(index));
+        }
+        if let Some((index, cut)) = self.cut {
+            // A health check may be under way at the repair, and the next one follows later.
+            let noticed_at = now + CHECK_TIME * 2 + milliseconds(500);
+            self.excused = (cut != Cut::Clients).then_some((index, noticed_at));
+            self.oracle.record_fault(noticed_at + CHECK_TIME);
         }
         let mut census = Census::default();
-        for proxy in self.nodes.iter_mut().flatten().flat_map(Node::proxies) {
-            census.open += proxy.open.len();
-            census.excused += proxy.open.iter().filter(|one| one.is_excused).count();
+        for (index, Node { proxy, .. }) in self.running() {
+            let is_excused = self
+                .excused
+                .is_some_and(|(node, until)| node == index && now < until);
+            for connection in proxy.open.iter().filter(|one| one.stage == Stage::Live) {
+                census.open += 1;
+                census.excused += usize::from(is_excused || connection.is_excused);
+            }
+            census.dead += proxy
+                .open
+                .iter()
+                .filter(|one| one.stage == Stage::Dead)
+                .count();
             census.waiting += proxy.waiting.len();
+        }
+        if self.running().any(|(_, node)| node.proxy.target.is_none()) {
+            self.oracle.record_fault(now + milliseconds(400));
         }
         if let Some(holder) = holder.and_then(|index| self.nodes[index].as_ref()) {
             census.waiting_at_holder = holder.proxy.waiting.len();
@@ -345,6 +347,122 @@ impl Cluster {
             self.oracle.check_admission(census, now);
         }
         self.oracle.check_room(census, now);
+        if self
+            .oracle
+            .finding
+            .as_ref()
+            .is_some_and(|(at, _)| *at == now)
+        {
+            let describe = |(index, Node { proxy, .. }): (usize, &Node)| {
+                let places: u32 = proxy.shares.values().map(|share| share.places).sum();
+                format!(
+                    "{index}: {}+{} of {places}",
+                    proxy.open.len(),
+                    proxy.waiting.len()
+                )
+            };
+            let nodes: Vec<_> = self.running().map(describe).collect();
+            self.note(format!("open+waiting: {}", nodes.join(", ")));
+        }
+    }
+
+    /// Returns whether the server has got a new connection.
+    fn run_proxy(&mut self, index: usize, is_only_holder: bool) -> bool {
+        let now = self.now;
+        let reaches_server = self.reaches(index, Cut::Server);
+        let Some(Node { proxy, .. }) = &mut self.nodes[index] else {
+            return false;
+        };
+        // The places of a former name reach the proxy like those of another node.
+        let has_former_name = proxy
+            .open
+            .iter()
+            .any(|one| Some(one.endpoint) != proxy.target);
+        if proxy.remove_finished(reaches_server, now) {
+            self.oracle.record_change(now);
+            if !is_only_holder || has_former_name {
+                self.oracle.record_change_elsewhere(now);
+            }
+        }
+        let admitted = proxy.admit(reaches_server, now);
+        let is_overdue = !reaches_server
+            && proxy
+                .open
+                .iter()
+                .any(|one| one.stage == Stage::Connecting && now == one.opened_at + OVERDUE_TIME);
+        if let Some(target) = proxy.target.filter(|_| is_overdue) {
+            let (backend, address) = (target.backend, target.address);
+            let overdue = HealthInput::ConnectOverdue { backend, address };
+            self.input(index, Input::Health(overdue));
+        }
+        if !reaches_server {
+            return false;
+        }
+        self.admitted[index] += admitted.len();
+        for client in &admitted {
+            self.visits.record_service(client.number, now);
+        }
+        !admitted.is_empty()
+    }
+}
+
+/// Health checks.
+impl Cluster {
+    fn run_checks(&mut self) {
+        for index in 0..self.setup.nodes {
+            if let Some(node) = &mut self.nodes[index]
+                && self.now >= node.checks_at
+                && !node.is_checking
+            {
+                node.checks_at = self.now + CHECK_TIME;
+                self.check(index, false);
+                self.publish_verdict(index);
+            }
+        }
+    }
+
+    fn check(&mut self, index: usize, is_extra: bool) {
+        let began_at = self.now;
+        if self.reaches(index, Cut::Server) {
+            let failure = self.is_server_ill.then_some(CheckFailure::Status(503));
+            self.report_check(index, failure, began_at, is_extra);
+        } else if !std::mem::replace(&mut self.node(index).is_checking, true) {
+            self.last_number += 1;
+            let timeout = Delivery::CheckTimeout { began_at, is_extra };
+            self.deliveries
+                .insert((began_at + CHECK_TIME, self.last_number), (index, timeout));
+        }
+    }
+
+    fn report_check(
+        &mut self,
+        index: usize,
+        failure: Option<CheckFailure>,
+        began_at: Time,
+        is_extra: bool,
+    ) {
+        if let Some(backend) = self.node(index).backend() {
+            let result = HealthInput::HealthChecked {
+                backend,
+                address: Some(backend_address(0)),
+                failure,
+                age: self.now.since(began_at),
+                is_extra,
+            };
+            self.input(index, Input::Health(result));
+        }
+    }
+
+    fn publish_verdict(&mut self, from: usize) {
+        let backends = self.node(from).core.services()[0].backends().iter();
+        let input = Input::Health(HealthInput::HealthViews {
+            member: member(from),
+            service: SERVICE_ID,
+            verdicts: backends.map(chinthe_core::Backend::verdict).collect(),
+        });
+        for to in (0..self.setup.nodes).filter(|to| *to != from) {
+            self.transmit(from, to, input.clone());
+        }
     }
 }
 
@@ -390,6 +508,15 @@ impl Cluster {
                 if let Some(node) = &mut self.nodes[index] {
                     node.core.reload(settings, self.now);
                     node.wakes_at = self.now;
+                    // A daemon checks a new backend at once.
+                    node.checks_at = self.now;
+                }
+            }
+            Delivery::CheckTimeout { began_at, is_extra } => {
+                if let Some(node) = &mut self.nodes[index]
+                    && std::mem::take(&mut node.is_checking)
+                {
+                    self.report_check(index, Some(CheckFailure::Timeout), began_at, is_extra);
                 }
             }
         }
@@ -420,7 +547,7 @@ impl Cluster {
                     .iter()
                     .any(VipInstance::has_addresses_hidden_from_arp);
                 if node.is_stopping && node.core.is_stopped() && !drains {
-                    if node.count_clients() > 0 {
+                    if node.proxy.count_clients() > 0 {
                         self.oracle.record_death(false, now);
                     }
                     self.oracle.record_change(now + self.setup.delay);
@@ -443,20 +570,22 @@ impl Cluster {
         if let Output::Order(vip, VipOrder::Probe(..)) = output {
             let holds = |node: &Node| {
                 node.core
-                    .vip(vip)
+                    .vips()
+                    .get(vip)
                     .is_some_and(|vip| vip.hold_expires_at().is_some())
             };
             let holder = self
                 .running()
+                .filter(|(other, _)| {
+                    [index, *other]
+                        .iter()
+                        .all(|one| self.reaches(*one, Cut::Clients))
+                })
                 .find(|(other, node)| *other != index && holds(node));
             if let Some(mac) = holder.map(|(other, _)| mac(other)) {
                 self.input(
                     index,
-                    Input::AddressAnswered {
-                        vip,
-                        mac,
-                        by_ip: true,
-                    },
+                    Input::Vip(vip, VipInput::AddressAnswered { mac, by_ip: true }),
                 );
             }
         }
@@ -474,21 +603,35 @@ impl Cluster {
                 }
             }
             Output::Send { to, message } => self.send(index, to.0 as usize, message),
-            Output::BackendSharesChanged => drop(self.node(index).divide_shares()),
+            Output::BackendSharesChanged | Output::PoolsChanged => self.node(index).update_proxy(),
+            Output::BackendChanged { .. } => self.publish_verdict(index),
+            Output::ProbeConnections { except, .. } if self.reaches(index, Cut::Clients) => {
+                self.node(index).proxy.probe(&except);
+            }
+            Output::CutConnections { vip, .. } => {
+                let proxy = &mut self.node(index).proxy;
+                proxy.open.retain(|one| one.client.vip != Some(vip));
+                proxy.waiting.retain(|client| client.vip != Some(vip));
+                self.oracle.record_change(now);
+                self.oracle.record_change_elsewhere(now);
+            }
             Output::CountBackendLoads => {
-                let loads = self.node(index).divide_shares();
+                let loads = self.node(index).proxy.loads(now);
                 self.input(index, Input::BackendLoads(loads));
             }
             Output::CountConnections { vip, .. } => {
-                let connections = self.node(index).count_clients() as u64;
-                self.input(index, Input::ConnectionsCounted { vip, connections });
+                let connections = self.node(index).proxy.count_clients() as u64;
+                self.input(
+                    index,
+                    Input::Vip(vip, VipInput::ConnectionsCounted { connections }),
+                );
             }
-            Output::CheckBackend { .. } => self.input(index, passed_check()),
+            Output::CheckBackend { .. } => self.check(index, true),
             Output::Transition(transition) if transition.to == VipState::Active => {
                 self.note(format!("node {index} acquires a VIP"));
                 self.oracle.record_change(now + self.setup.delay);
-                let proxies = self.nodes.iter_mut().flatten().flat_map(Node::proxies);
-                for connection in proxies.flat_map(|proxy| &mut proxy.open) {
+                let nodes = self.nodes.iter_mut().flatten();
+                for connection in nodes.flat_map(|node| &mut node.proxy.open) {
                     connection.is_excused |= now.since(connection.opened_at) <= EXCUSED_TIME;
                 }
             }
@@ -503,24 +646,20 @@ impl Cluster {
     }
 
     fn send(&mut self, from: usize, to: usize, message: Message) {
-        let input = Input::Received {
+        let input = Input::Peer(PeerInput::Received {
             from: member(from),
             address: address(from),
             incarnation: self.node(from).incarnation,
             message,
             age: Duration::ZERO,
-        };
-        self.schedule(self.setup.delay, to, Delivery::Input(input.into()));
+        });
+        self.transmit(from, to, input);
     }
-}
 
-fn passed_check() -> Input {
-    Input::HealthChecked {
-        backend: backend_id(0),
-        address: Some(backend_address(0)),
-        failure: None,
-        age: Duration::ZERO,
-        is_extra: false,
+    fn transmit(&mut self, from: usize, to: usize, input: Input) {
+        if self.reaches(from, Cut::Everything) && self.reaches(to, Cut::Everything) {
+            self.schedule(self.setup.delay, to, Delivery::Input(input.into()));
+        }
     }
 }
 
@@ -545,7 +684,7 @@ impl Cluster {
                 self.nodes[index] = None;
             }
             Event::Stop(index) => {
-                self.input(index, Input::Shutdown);
+                self.input(index, Input::Node(NodeInput::Shutdown));
                 if let Some(node) = &mut self.nodes[index] {
                     node.is_stopping = true;
                 }
@@ -554,8 +693,23 @@ impl Cluster {
             Event::Reload(limit) => {
                 self.limit = limit;
                 self.oracle.record_reload(limit, now + ROLLOUT_TIME);
-                for index in 0..self.setup.nodes {
-                    self.schedule(ROLLOUT_TIME, index, Delivery::File);
+                self.distribute_file();
+            }
+            Event::Rename => {
+                self.backend.0 += 1;
+                self.distribute_file();
+            }
+            Event::Remove => {
+                self.backend.1 = false;
+                self.distribute_file();
+            }
+            Event::Illness => self.is_server_ill = true,
+            Event::Cut(index, cut) => {
+                // The connections of two nodes are never excused at once.
+                let is_repaired = self.excused.is_none_or(|(_, until)| now >= until);
+                if self.cut.is_none() && is_repaired && self.nodes[index].is_some() {
+                    self.cut = Some((index, cut));
+                    self.report_links(index);
                 }
             }
             Event::DirectClients(index) => {
@@ -564,6 +718,13 @@ impl Cluster {
                 }
             }
             Event::Repair => {
+                self.is_server_ill = false;
+                if !std::mem::replace(&mut self.backend.1, true) {
+                    self.distribute_file();
+                }
+                if let Some((index, _)) = self.cut.take() {
+                    self.report_links(index);
+                }
                 for index in std::mem::take(&mut self.drained) {
                     self.set_state(index, AdminState::Ready);
                 }
@@ -576,6 +737,12 @@ impl Cluster {
         }
     }
 
+    fn distribute_file(&mut self) {
+        for index in 0..self.setup.nodes {
+            self.schedule(ROLLOUT_TIME, index, Delivery::File);
+        }
+    }
+
     fn set_state(&mut self, index: usize, state: AdminState) {
         let node = node_name(index);
         self.command(OverrideTarget::Node { node }, OverrideValue::State(state));
@@ -583,15 +750,13 @@ impl Cluster {
 
     fn command(&mut self, target: OverrideTarget, value: OverrideValue) {
         self.last_number += 1;
-        let entry = Override {
+        let entry = Override::new(
             value,
-            stamp: OverrideStamp {
+            OverrideStamp {
                 milliseconds: self.last_number,
                 writer: member(0),
             },
-            expires_unix_ms: None,
-            expires_at: None,
-        };
+        );
         let input = Input::Override { target, entry };
         for index in 0..self.setup.nodes {
             self.schedule(ROLLOUT_TIME, index, Delivery::Input(input.clone().into()));
@@ -613,13 +778,18 @@ impl Cluster {
             },
             is_all_active: layout == Layout::AllActive,
             backends: 1,
+            rise: 2,
+            fall: 3,
             crowd: 6,
             hang_timeout: HANG_TIMEOUT,
             ..Common::plain(advertisement_interval)
         };
         let machine = |_| {
             Machine::new(
-                &machine::Node::plain(100),
+                &machine::Node {
+                    service: Some(0),
+                    ..machine::Node::plain(100)
+                },
                 &common,
                 Clock::new(Duration::ZERO, 0),
             )
@@ -627,7 +797,12 @@ impl Cluster {
         let machines: Vec<_> = (0..self.setup.nodes).map(machine).collect();
         let mut settings = machine::settings(index, &machines, &common);
         settings.sync_timeout = milliseconds(2000);
-        settings.services[0].backends[0].max_connections = Some(self.limit);
+        let (name, is_present) = self.backend;
+        let backends = &mut settings.services[0].backends;
+        backends[0].max_connections = Some(self.limit);
+        backends[0].id = backend_id(name);
+        backends[0].name = machine::backend_name(name);
+        backends.truncate(is_present.into());
         for (preferred, vip) in settings.vips.iter_mut().enumerate() {
             vip.base_priority += u8::from(index == preferred);
             vip.highest_priority += 1;
@@ -639,30 +814,37 @@ impl Cluster {
     /// A core that has the inputs which a daemon finds on its own machine.
     fn new_core(&self, index: usize) -> Core {
         let mut core = Core::new(self.settings(index), self.now);
-        let listening = Input::Listening {
+        let listening = Input::Health(HealthInput::Listening {
             service: SERVICE_ID,
             listening: true,
-        };
+        });
         core.record(listening, self.now);
         core
     }
 
     fn report_network(&mut self, index: usize) {
-        let vips: Vec<_> = self
-            .node(index)
-            .core
-            .vips()
-            .iter()
-            .map(VipInstance::id)
-            .collect();
+        self.report_links(index);
+        self.check(index, false);
+    }
+
+    /// A cut from everything lies behind the switch, so the link stays up.
+    fn report_links(&mut self, index: usize) {
+        let Some(node) = &self.nodes[index] else {
+            return;
+        };
+        let vips: Vec<_> = node.core.vips().iter().map(VipInstance::id).collect();
+        let state = if self.cut == Some((index, Cut::Clients)) {
+            LinkState::Down
+        } else {
+            LinkState::Up
+        };
         for vip in vips {
-            let (state, mac) = (LinkState::Up, mac(index));
-            self.input(index, Input::Link { vip, state, mac });
-            self.input(index, Input::Gateway { vip, answers: None });
+            let mac = mac(index);
+            self.input(index, Input::Vip(vip, VipInput::Link { state, mac }));
+            self.input(index, Input::Vip(vip, VipInput::Gateway { answers: None }));
             let address = Some(backend_address(0).ip());
-            self.input(index, Input::Neighbour { vip, address });
+            self.input(index, Input::Vip(vip, VipInput::Neighbour { address }));
         }
-        self.input(index, passed_check());
     }
 
     fn start_node(&mut self, index: usize) {
@@ -671,8 +853,9 @@ impl Cluster {
             incarnation: incarnation(self.now.as_nanos()),
             wakes_at: self.now,
             proxy: Proxy::default(),
-            old: Vec::new(),
             is_stopping: false,
+            checks_at: self.now + self.random.up_to(CHECK_TIME),
+            is_checking: false,
         });
         self.report_network(index);
         for input in self.overrides.clone() {
@@ -684,7 +867,10 @@ impl Cluster {
         // Gossip needs three messages for an exchange.
         let synced_at = self.now + self.setup.delay * 3;
         self.last_number += 1;
-        let synced = (index, Delivery::Input(Input::Synced.into()));
+        let synced = (
+            index,
+            Delivery::Input(Input::Node(NodeInput::Synced).into()),
+        );
         self.deliveries
             .insert((synced_at, self.last_number), synced);
         self.oracle.record_change(synced_at);
@@ -701,13 +887,13 @@ impl Cluster {
         self.carry_out_outputs(index);
         let mut inputs = Vec::new();
         for (from, member) in self.node(index).core.members().iter() {
-            let input = Input::Received {
+            let input = Input::Peer(PeerInput::Received {
                 from,
                 address: member.address(),
                 incarnation: member.incarnation(),
                 message: Message::Advertisement(member.advertisement().clone()),
                 age: Duration::ZERO,
-            };
+            });
             inputs.push((input, member.last_seen_at()));
         }
         inputs.extend(self.overrides.iter().map(|input| (input.clone(), now)));
@@ -715,12 +901,7 @@ impl Cluster {
         core.restore(&state, inputs, now);
         let node = self.node(index);
         node.core = core;
-        node.old.push(OldDaemon {
-            proxy: std::mem::take(&mut node.proxy),
-            loads: OldDaemonLoads::new(),
-            reports_at: now,
-        });
-        node.read_old_daemons(now);
+        node.update_proxy();
         self.report_network(index);
     }
 }

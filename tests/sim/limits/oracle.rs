@@ -17,11 +17,15 @@ const REST_TIME: Duration = milliseconds(3000);
 /// The clients of all living nodes at one moment.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Census {
+    /// The connections that the server has, and whose clients are still there.
     pub(super) open: usize,
-    /// Those of `open` that were opened in the 200 ms before a VIP moved.
+    /// Those of `open` that were opened in the 200 ms before a VIP moved, or whose node is cut off
+    /// from the other nodes or from the server.
     pub(super) excused: usize,
+    /// The connections whose clients are gone.
+    pub(super) dead: usize,
     pub(super) waiting: usize,
-    /// Those of `waiting` at the running daemon of the only holder.
+    /// Those of `waiting` at the only holder.
     pub(super) waiting_at_holder: usize,
 }
 
@@ -78,6 +82,12 @@ impl Oracle {
         self.excuse_holder(now + self.delay + NEWS_TIME);
     }
 
+    /// Room can stay unused until then, because a node doesn't reach the server or the clients.
+    pub(super) fn record_fault(&mut self, until: Time) {
+        self.record_change(until);
+        self.record_change_elsewhere(until);
+    }
+
     fn excuse_holder(&mut self, until: Time) {
         self.holder_excused_until = self.holder_excused_until.max(until);
     }
@@ -124,7 +134,7 @@ impl Oracle {
 
     /// Checks a moment at which each proxy has admitted all clients that it may.
     pub(super) fn check_room(&mut self, census: Census, now: Time) {
-        self.is_empty = census.open + census.waiting == 0;
+        self.is_empty = census.open + census.dead + census.waiting == 0;
         self.used.0 += census.open;
         self.used.1 += self.limit.min(census.open + census.waiting);
         if census.waiting > census.waiting_at_holder {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{milliseconds, seconds};
-use crate::random::Random;
+use crate::world::random::Random;
 
 /// The `timeout` of the health checks in a world of chance, which is the default one.
 pub(super) const CHECK_TIMEOUT: Duration = seconds(2);

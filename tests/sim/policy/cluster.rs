@@ -21,11 +21,16 @@ use super::setup::{
 };
 use super::story::{LENGTH, START, Step};
 use super::{milliseconds, seconds};
-use crate::machine::{
+use crate::world::machine::{
     address, address_index, backend_address, backend_id, check_id, incarnation, mac, member,
     node_name, vip_address, vip_id, vip_index, vip_name,
 };
-use crate::random::Random;
+use crate::world::random::Random;
+use chinthe_core::HealthInput;
+use chinthe_core::NodeInput;
+use chinthe_core::PathInput;
+use chinthe_core::PeerInput;
+use chinthe_core::VipInput;
 
 const LATENCY: Duration = Duration::from_micros(200);
 const GOSSIP_TIME: Duration = milliseconds(200);
@@ -248,7 +253,10 @@ impl<'a> Cluster<'a> {
             Output::CountConnections { vip, .. } => {
                 let is_recent = now < self.moved_at[vip_index(vip)] + CONNECTION_TIME;
                 let connections = (self.setup.has_clients && is_recent).into();
-                self.input(node, Input::ConnectionsCounted { vip, connections });
+                self.input(
+                    node,
+                    Input::Vip(vip, VipInput::ConnectionsCounted { connections }),
+                );
             }
             Output::CheckPaths(checks) => self.replace_path_checks(node, checks),
             Output::CheckBackend { backend } => {
@@ -262,13 +270,13 @@ impl<'a> Cluster<'a> {
     }
 
     fn send(&mut self, from: usize, to: usize, message: Message) {
-        let input = Input::Received {
+        let input = Input::Peer(PeerInput::Received {
             from: member(from),
             address: address(from),
             incarnation: self.daemon(from).incarnation,
             message,
             age: Duration::ZERO,
-        };
+        });
         let latency = LATENCY + self.setup.latencies[from] + self.setup.latencies[to];
         self.schedule(latency, to, Event::Input(input.into()));
     }
@@ -277,10 +285,12 @@ impl<'a> Cluster<'a> {
         let services = self.daemons[node]
             .iter()
             .flat_map(|daemon| daemon.core.services());
-        let views = services.map(|service| Input::HealthViews {
-            member: member(node),
-            service: service.id(),
-            verdicts: service.backends().iter().map(Backend::verdict).collect(),
+        let views = services.map(|service| {
+            Input::Health(HealthInput::HealthViews {
+                member: member(node),
+                service: service.id(),
+                verdicts: service.backends().iter().map(Backend::verdict).collect(),
+            })
         });
         for input in views.collect::<Vec<_>>() {
             for to in (0..self.setup.nodes).filter(|to| *to != node) {
@@ -363,7 +373,7 @@ impl Cluster<'_> {
             }
             (Condition::Stopped, true) => {
                 self.record_forecasts(node);
-                self.input(node, Input::Shutdown);
+                self.input(node, Input::Node(NodeInput::Shutdown));
             }
             (Condition::PoweredOff, true) => self.end_daemon(node),
             (Condition::Stopped | Condition::PoweredOff, false) if self.facts.runs(node) => {
@@ -389,7 +399,7 @@ impl Cluster<'_> {
             ) => self.report_network(node, vip),
             (Condition::AddressRefused(vip), true) if self.facts.runs(node) => {
                 let (vip, cause) = (vip_id(vip), Cause::AddressRefused);
-                self.input(node, Input::HoldLost { vip, cause });
+                self.input(node, Input::Vip(vip, VipInput::HoldLost { cause }));
             }
             (Condition::GatewaySilent, true) => self.read_host_after(GATEWAY_TIMEOUT, node),
             _ => self.read_host_after(Duration::ZERO, node),
@@ -402,10 +412,10 @@ impl Cluster<'_> {
             .served_ports(node)
             .any(|(_, port)| port == backend / BACKENDS)
         {
-            let input = Input::ConnectFailed {
+            let input = Input::Health(HealthInput::ConnectFailed {
                 backend: backend_id(backend),
                 address: backend_address(backend),
-            };
+            });
             self.input(node, input);
         }
     }
@@ -422,8 +432,8 @@ impl Cluster<'_> {
         let has_neighbour = !self.facts.has(node, Condition::WithoutNeighbours(vip));
         let address = has_neighbour.then(|| backend_address(0).ip());
         let (vip, mac) = (vip_id(vip), mac(node));
-        self.input(node, Input::Link { vip, state, mac });
-        self.input(node, Input::Neighbour { vip, address });
+        self.input(node, Input::Vip(vip, VipInput::Link { state, mac }));
+        self.input(node, Input::Vip(vip, VipInput::Neighbour { address }));
     }
 
     fn command(&mut self, target: OverrideTarget, value: OverrideValue) {
@@ -431,12 +441,7 @@ impl Cluster<'_> {
             milliseconds: self.now.as_nanos(),
             writer: member(1),
         };
-        let entry = Override {
-            value,
-            stamp,
-            expires_unix_ms: None,
-            expires_at: None,
-        };
+        let entry = Override::new(value, stamp);
         let input = Input::Override { target, entry };
         for node in 0..self.setup.nodes {
             let delay = self.random.up_to(GOSSIP_TIME);
@@ -509,10 +514,10 @@ impl Cluster<'_> {
         for service in setup.services().map(service_id) {
             self.input(
                 node,
-                Input::Listening {
+                Input::Health(HealthInput::Listening {
                     service,
                     listening: true,
-                },
+                }),
             );
         }
         for input in self.overrides.clone() {
@@ -588,12 +593,12 @@ impl Cluster<'_> {
                 let is_extra = run.probe == Probe::ExtraCheck(check);
                 self.input(
                     node,
-                    Input::CommandChecked {
+                    Input::Health(HealthInput::CommandChecked {
                         check: check_id(check),
                         failure,
                         age,
                         is_extra,
-                    },
+                    }),
                 );
                 if is_extra {
                     return;
@@ -630,13 +635,13 @@ impl Cluster<'_> {
         } else {
             Some(CheckFailure::Refused)
         };
-        let input = Input::HealthChecked {
+        let input = Input::Health(HealthInput::HealthChecked {
             backend: backend_id(backend),
             address: Some(backend_address(backend)),
             failure,
             age: now.since(run.began_at),
             is_extra,
-        };
+        });
         self.input(node, input);
         if self.daemon(node).running.remove(&run.probe) == Some(true) {
             return self.start_run(node, run.probe);
@@ -692,7 +697,7 @@ impl Cluster<'_> {
                 .paths
                 .entry(number)
                 .and_modify(|(_, last)| *last = Some(outcome));
-            self.input(node, Input::PathChecked { number, outcome });
+            self.input(node, Input::Path(PathInput::Checked { number, outcome }));
         }
         // Each daemon runs its path checks at whole intervals, with a phase of its own.
         let clock = self.now + milliseconds(2900) * node as u32;
@@ -762,7 +767,7 @@ impl Cluster<'_> {
                     .extend(self.listener_states(node, vip, port));
             }
         }
-        self.input(node, Input::Host(host));
+        self.input(node, Input::Path(PathInput::Host(host)));
         let silence = Condition::GatewaySilent;
         let has_answered = self.daemon(node).reaches_gateway == Some(true);
         let answers = !self.facts.has(node, silence)
@@ -771,10 +776,12 @@ impl Cluster<'_> {
             for vip in (0..self.setup.vips()).map(vip_id) {
                 self.input(
                     node,
-                    Input::Gateway {
+                    Input::Vip(
                         vip,
-                        answers: Some(answers),
-                    },
+                        VipInput::Gateway {
+                            answers: Some(answers),
+                        },
+                    ),
                 );
             }
         }
@@ -839,7 +846,7 @@ impl Cluster<'_> {
             });
             served.extend(ids.filter(|id| daemon.core.path_checks().is_own_port_failing(*id)));
         }
-        let silent = daemon.core.unreachable_held_addresses();
+        let silent = daemon.core.vips().unreachable_held_addresses();
         let used = silent.filter(|ip| {
             self.served_ports(node)
                 .any(|(vip, _)| vip_address(vip) == *ip)
@@ -850,11 +857,11 @@ impl Cluster<'_> {
             daemon.served.clone_from(&served);
             daemon.clients_due_at = now + seconds(4);
             let total = now.since(START).as_millis() as u64;
-            let input = Input::Clients(ClientActivity {
+            let input = Input::Path(PathInput::Clients(ClientActivity {
                 total,
                 served,
                 last_served,
-            });
+            }));
             self.schedule(milliseconds(80), node, Event::Input(input.into()));
         }
     }
@@ -924,7 +931,7 @@ impl Cluster<'_> {
         if !self.gets_clients(node, port) {
             return;
         }
-        let pool = self.daemon(node).core.pool(service_id(port));
+        let pool = self.daemon(node).core.services().pool(service_id(port));
         let mut pool = pool.expect("the service exists");
         let turn = self.random.below(pool.targets.len());
         pool.targets.rotate_left(turn);
@@ -933,13 +940,14 @@ impl Cluster<'_> {
         for (tried, target) in pool.targets.iter().enumerate() {
             let (backend, address) = (target.backend, target.address);
             let index = backend.0 as usize;
-            let failed = Event::Input(Input::ConnectFailed { backend, address }.into());
+            let failed =
+                Event::Input(Input::Health(HealthInput::ConnectFailed { backend, address }).into());
             let Answer::AcceptedAfter(delay) = self.answer(node, index, false) else {
                 self.schedule(waited, node, failed);
                 continue;
             };
             if delay > OVERDUE_TIME {
-                let overdue = Input::ConnectOverdue { backend, address };
+                let overdue = Input::Health(HealthInput::ConnectOverdue { backend, address });
                 self.schedule(waited + OVERDUE_TIME, node, Event::Input(overdue.into()));
                 if tried + 1 < pool.targets.len() {
                     waited += OVERDUE_TIME;
@@ -957,10 +965,17 @@ impl Cluster<'_> {
 
     /// The proxy reports a successful connect only to an address that the pool avoids.
     fn report_success(&mut self, node: usize, backend: usize) {
-        let pool = self.daemon(node).core.pool(service_id(backend / BACKENDS));
+        let pool = self
+            .daemon(node)
+            .core
+            .services()
+            .pool(service_id(backend / BACKENDS));
         let (backend, address) = (backend_id(backend), backend_address(backend));
         if pool.is_some_and(|pool| pool.avoided.iter().any(|one| one.backend == backend)) {
-            self.input(node, Input::ConnectSucceeded { backend, address });
+            self.input(
+                node,
+                Input::Health(HealthInput::ConnectSucceeded { backend, address }),
+            );
         }
     }
 }

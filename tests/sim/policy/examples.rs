@@ -12,7 +12,7 @@ use super::facts::{Condition, Record};
 use super::setup::{Firewall, Group, Indicator, Port, Schedule, Server, Setup};
 use super::story::{START, Step};
 use super::{milliseconds, seconds};
-use crate::random::Random;
+use crate::world::random::Random;
 
 /// The default times of a check.
 const DEFAULT_CHECK: Schedule = Schedule {
@@ -159,7 +159,7 @@ fn the_vip_leaves_a_holder_that_has_lost_a_backend_for_15_s_and_returns_after_th
 }
 
 #[test]
-fn a_loss_needs_a_steady_node_and_lasts_until_the_backend_is_down_for_all() {
+fn a_loss_needs_a_steady_node_and_outlasts_a_restart_of_the_backend() {
     let lost = [BackendLost(0)];
     let steps = [
         begin(60, &lost, &[0, 1]),
@@ -168,6 +168,8 @@ fn a_loss_needs_a_steady_node_and_lasts_until_the_backend_is_down_for_all() {
         begin(500, &lost, &[1]),
         end(502, &lost, &[1]),
         begin(700, &lost, &[1]),
+        end(710, &lost, &[1]),
+        end(800, &lost, &[0]),
     ];
     let record = play(&weighted_service(2), &steps);
     assert_eq!(holders_from(&record, 59), [0, 1, 0]);
@@ -176,7 +178,7 @@ fn a_loss_needs_a_steady_node_and_lasts_until_the_backend_is_down_for_all() {
         (seconds(295)..seconds(305)).contains(&left_after),
         "{left_after:?}"
     );
-    assert!(time_until_held(&record, 500, 0) > Some(seconds(200)));
+    assert!(time_until_held(&record, 500, 0) > Some(seconds(300)));
 }
 
 #[test]
@@ -184,6 +186,9 @@ fn a_node_that_has_lost_a_backend_gets_no_vip_by_a_restart_or_a_reload() {
     let steps = [
         begin(0, &[OldFile], &[0, 1]),
         begin(60, &[BackendLost(0)], &[0]),
+        // The other node is not steady afterwards, so only its memory shows the loss.
+        begin(100, &[BackendLost(0)], &[1]),
+        end(110, &[BackendLost(0)], &[1]),
         begin(120, &[Stopped], &[0]),
         end(130, &[Stopped], &[0]),
         end(200, &[OldFile], &[0]),

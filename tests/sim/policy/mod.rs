@@ -29,8 +29,8 @@ use self::cluster::Cluster;
 use self::facts::Record;
 use self::setup::Setup;
 use self::story::Step;
-use crate::random::Random;
 use crate::sweep::{from_environment, on_all_processors};
+use crate::world::random::Random;
 
 const SEEDS: u64 = 40;
 /// How many findings are printed with their timelines.

@@ -11,11 +11,11 @@ use chinthe_core::{
 
 use super::chance::{CHECK_TIMEOUT, Chance};
 use super::{milliseconds, seconds};
-use crate::machine::{
+use crate::world::machine::{
     address, backend_address, backend_id, backend_name, check_id, member, node_name, vip_address,
     vip_id, vip_name, weight_of,
 };
-use crate::random::Random;
+use crate::world::random::Random;
 
 /// The number of backends of each service.
 pub(super) const BACKENDS: usize = 2;
@@ -347,6 +347,7 @@ impl Setup {
             address: address(node),
             version: String::new(),
             sync_timeout: Duration::ZERO,
+            kept_override_ends: 500,
             config: [has_old_file.into(); 8],
             voters: None,
             hang_timeout: seconds(2),
@@ -404,7 +405,7 @@ impl Setup {
             services: services.into_iter().map(service_id).collect(),
             path_check: path_check(listen.collect()),
             local_ports,
-            drain_timeout: seconds(300),
+            drain_timeout: None,
             follows_primary: self.follows_primary,
             notify_timeout: self.notify_timeout,
             is_all_active: false,
@@ -432,7 +433,7 @@ impl Setup {
             id: service_id(port),
             name: format!("service{port}"),
             backends: backends.collect(),
-            drain_timeout: seconds(300),
+            drain_timeout: None,
             path_check: path_check(vec![(ip, port_number(port)).into()]),
             ..ServiceSettings::default()
         }

@@ -7,7 +7,7 @@ use chinthe_core::Time;
 use super::facts::Condition;
 use super::seconds;
 use super::setup::{Setup, backends_of};
-use crate::random::Random;
+use crate::world::random::Random;
 
 /// When the nodes start.
 pub(super) const START: Time = Time::from_nanos(1000 * 1_000_000_000);

@@ -2,6 +2,8 @@
 
 use super::*;
 use crate::MemberGossip;
+use crate::NodeInput;
+use crate::{PeerInput, StoredOverrides};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -39,13 +41,13 @@ impl TestNode {
             ..Advertisement::default()
         };
         change(&mut advertisement);
-        self.handle(Input::Received {
+        self.handle(Input::Peer(PeerInput::Received {
             from: MemberId(id),
             address: address(host).ip(),
             incarnation: Incarnation::default(),
             message: Message::Advertisement(advertisement),
             age: Duration::ZERO,
-        });
+        }));
     }
 
     fn receive_gossip(&mut self, other: &Self) {
@@ -85,15 +87,18 @@ impl TestNode {
     }
 
     fn drain(&mut self, target: OverrideTarget) {
-        let entry = Override {
-            value: OverrideValue::State(AdminState::Drain),
-            stamp: OverrideStamp {
-                milliseconds: 7,
+        let entry = Override::new(
+            OverrideValue::State(AdminState::Drain),
+            OverrideStamp {
+                milliseconds: 7 + self
+                    .core
+                    .overrides()
+                    .iter()
+                    .filter(|(other, _)| **other != target)
+                    .count() as u64,
                 writer: MemberId(2),
             },
-            expires_unix_ms: None,
-            expires_at: None,
-        };
+        );
         self.handle(Input::Override { target, entry });
     }
 
@@ -188,7 +193,7 @@ fn a_restarted_node_learns_the_absent_nodes_except_those_that_only_another_file_
 #[test]
 fn a_forgotten_node_leaves_all_rosters_until_it_runs_again() {
     let [mut one, mut other] = [survivor(), survivor()];
-    one.handle(Input::Forget(MemberId(4)));
+    one.handle(Input::Node(NodeInput::Forget(MemberId(4))));
     one.receive_gossip(&other);
     other.receive_gossip(&one);
     other.assert_roster(&["ha2", "ha3"], &[2, 3]);
@@ -212,10 +217,10 @@ fn an_address_that_a_seed_s_name_has_lost_is_no_recipient() {
         (address(1).ip(), &[]),
         (loopback, &[]),
     ] {
-        node.handle(Input::SeedResolved {
+        node.handle(Input::Node(NodeInput::SeedResolved {
             host: "lb.example".into(),
             addresses: vec![found],
-        });
+        }));
         node.assert_roster(&[], recipients);
         assert_eq!(
             node.core.roster().unseen_configured_nodes().count(),
@@ -243,7 +248,7 @@ fn a_node_that_a_member_has_just_received_gets_advertisements_for_a_while() {
 fn the_roster_has_a_limited_size() {
     let mut node = TestNode::holding(file(&[], &["a"]));
     for host in 2..=200 {
-        node.handle(Input::Contact(address(host).ip()));
+        node.handle(Input::Node(NodeInput::Contact(address(host).ip())));
     }
     assert_eq!(node.core.roster().recipients().len(), 128);
     for host in 2..=200 {
@@ -290,9 +295,106 @@ fn the_drain_of_a_node_outlasts_its_reboot_and_ends_when_it_is_forgotten() {
     node.drain(OverrideTarget::Node { node: "ha5".into() });
     node.skip(MINUTE);
     assert!(node.has_drain());
-    node.handle(Input::Forget(MemberId(5)));
+    node.handle(Input::Node(NodeInput::Forget(MemberId(5))));
     node.skip(MINUTE);
     assert!(!node.has_drain());
+}
+
+/// A node with two configured peers that has started with this override on its disk.
+fn restarted_with_drain(target: OverrideTarget) -> TestNode {
+    let settings = || Settings {
+        expected_peers: 2,
+        ..file(&[], &["a"])
+    };
+    let mut node = TestNode::holding(settings());
+    node.drain(target);
+    let stored = StoredOverrides::new(node.core.overrides(), node.now, 1000);
+    node.core = Core::new(settings(), node.now);
+    node.core.load_overrides(stored, node.now, 2000);
+    node.skip(MINUTE);
+    node
+}
+
+#[test]
+fn a_stored_drain_of_an_unknown_backend_ends_only_when_all_nodes_run_and_that_of_a_node_stays() {
+    let ha9 = OverrideTarget::Node { node: "ha9".into() };
+    for (target, stays) in [(blue(), false), (ha9, true)] {
+        let mut node = restarted_with_drain(target);
+        for host in [2, 3] {
+            assert!(node.has_drain() && node.core.orphaned_overrides().is_empty());
+            node.receive_from(host.into(), host, |other| {
+                other.config = [1; 8];
+                other.hang_timeout = DAY;
+            });
+            node.skip(MINUTE);
+        }
+        assert_eq!(node.has_drain(), stays);
+    }
+}
+
+#[test]
+fn a_node_does_not_end_the_drain_of_one_that_it_has_never_had_in_its_roster() {
+    let mut node = TestNode::holding(file(&[], &["a"]));
+    node.drain(OverrideTarget::Node { node: "ha9".into() });
+    node.skip(MINUTE);
+    assert!(node.has_drain());
+}
+
+#[test]
+fn a_node_ignores_its_stored_drain_until_another_one_can_hold_the_vips_or_all_run() {
+    let is_drained =
+        |node: &TestNode| node.core.overrides().node_state("ha1", node.now) == AdminState::Drain;
+    let own = || OverrideTarget::Node { node: "ha1".into() };
+    let meet = |node: &mut TestNode, host: u8, has_vips: bool| {
+        let vips = node.core.build_extra_advertisement(node.now).vips;
+        node.receive_from(host.into(), host, |other| {
+            other.hang_timeout = DAY;
+            other.vips = if has_vips { vips } else { Vec::new() };
+        });
+    };
+    let mut node = restarted_with_drain(own());
+    meet(&mut node, 2, true);
+    assert!(!is_drained(&node), "a later command may be on its way");
+    node.handle(Input::Node(NodeInput::Synced));
+    assert!(is_drained(&node));
+
+    let mut node = restarted_with_drain(own());
+    node.drain(OverrideTarget::Node { node: "ha3".into() });
+    meet(&mut node, 2, false);
+    node.handle(Input::Node(NodeInput::Synced));
+    assert!(!is_drained(&node), "ha2 is a witness");
+    let saved = node.core.save(node.now);
+    let (target, entry) = node.core.overrides().iter().next().unwrap();
+    let inputs = vec![(
+        Input::Override {
+            target: target.clone(),
+            entry: entry.clone(),
+        },
+        node.now,
+    )];
+    let mut upgraded = Core::new(
+        Settings {
+            expected_peers: 2,
+            ..file(&[], &["a"])
+        },
+        node.now,
+    );
+    upgraded.restore(&saved, inputs, node.now);
+    assert_eq!(
+        upgraded.overrides().node_state("ha1", node.now),
+        AdminState::Ready
+    );
+    meet(&mut node, 3, true);
+    assert!(is_drained(&node));
+
+    let mut node = restarted_with_drain(own());
+    let stamp = node.core.overrides().next_stamp(0, MemberId(1));
+    let entry = Override::new(OverrideValue::State(AdminState::Drain), stamp);
+    node.handle(Input::Override {
+        target: own(),
+        entry,
+    });
+    assert!(is_drained(&node), "a new command applies at once");
 }
 
 #[test]

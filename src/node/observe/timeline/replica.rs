@@ -20,7 +20,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use chinthe_config::is_name;
+use chinthe_config::{is_control, is_name};
 use chinthe_report::admin::{EventLog, VersionVector};
 use chinthe_report::telemetry::Record;
 
@@ -49,7 +49,7 @@ enum EventSyncMessage {
     },
 }
 
-/// Another member with which this node exchanges events. Members of version 0.6.0 don't take part.
+/// Another member with which this node exchanges events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EventSyncPeer {
     pub(crate) address: SocketAddr,
@@ -97,12 +97,7 @@ impl EventLogReplica {
     pub(super) fn add_inherited_events(&mut self, lines: &str) {
         let read = |line: &str| Record::read(serde_json::from_str(line).ok()?);
         for record in lines.lines().filter_map(read) {
-            // A daemon of version 0.6.0 has only its own events, and doesn't number them.
-            if record.position().is_some() {
-                self.log.push(record);
-            } else {
-                self.add_own_event(record);
-            }
+            self.log.push(record);
         }
     }
 
@@ -265,16 +260,9 @@ fn parse_peer_events(
     events.into_iter().filter_map(read).collect()
 }
 
-/// Truncates a text to `MAX_TEXT_LENGTH` characters, and replaces each that is not printable ASCII
-/// with `?`, as in the values of gossip.
+/// Truncates a text to `MAX_TEXT_LENGTH` characters, and replaces each control character with `?`.
 fn sanitize_text(text: &str) -> String {
-    let filter = |c: char| {
-        if c == ' ' || c.is_ascii_graphic() {
-            c
-        } else {
-            '?'
-        }
-    };
+    let filter = |c: char| if is_control(c) { '?' } else { c };
     text.chars().take(MAX_TEXT_LENGTH).map(filter).collect()
 }
 

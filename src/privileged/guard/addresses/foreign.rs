@@ -4,12 +4,16 @@
 //! The kernel answers for such an address whether this node holds the VIP or not, and keeps it
 //! forever. So two nodes would answer.
 
-use std::net::UdpSocket;
+use std::io;
 use std::time::Duration;
+
+use async_trait::async_trait;
+use socket2::{Domain, Socket, Type};
 
 use crate::clock::now;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::kernel::RtnetlinkBatch;
+use crate::guard::part::{FollowUp, Part, Shared};
 use crate::guard::reporter::Reporter;
 use chinthe_core::Time;
 use chinthe_core::guard::{GuardedVip, Report, record_and_count_recent};
@@ -23,7 +27,7 @@ const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) struct ForeignVipAddressRemover {
     reporter: Reporter,
     /// When the guard next searches for VIP addresses that other programs have added.
-    pub(crate) check_at: Option<Time>,
+    check_at: Option<Time>,
     /// For each VIP, the recent times at which another program has added one of its addresses.
     additions: Vec<Vec<Time>>,
 }
@@ -37,17 +41,12 @@ impl ForeignVipAddressRemover {
         }
     }
 
-    /// Removes the VIP addresses that other programs have added, if a search is due. `socket` can
-    /// be any socket: it is only used to look up the names of interfaces.
-    pub(crate) async fn remove_if_due(
-        &mut self,
-        vips: &[GuardedVip],
-        interfaces: &Interfaces,
-        socket: &UdpSocket,
-    ) {
-        if self.check_at.take_if(|at| now() >= *at).is_none() {
-            return;
-        }
+    /// Lets the next round search for such addresses.
+    pub(crate) fn schedule_search(&mut self) {
+        self.check_at = Some(now());
+    }
+
+    async fn remove_foreign_addresses(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
         let all = match self
             .reporter
             .await_with_heartbeats(interfaces.kernel.all_addresses())
@@ -97,10 +96,30 @@ impl ForeignVipAddressRemover {
             self.reporter.queue_report(&Report::ForeignVip {
                 vip: vips[vip].config.id,
                 address: format!("{}/{}", address.ip, address.prefix),
-                interface: rustix::net::netdevice::index_to_name(socket, address.interface)
-                    .unwrap_or_default(),
+                interface: interface_name(address.interface).unwrap_or_default(),
                 removed,
             });
         }
     }
+}
+
+#[async_trait(?Send)]
+impl Part for ForeignVipAddressRemover {
+    async fn work(&mut self, shared: &mut Shared) -> FollowUp {
+        if self.check_at.take_if(|at| now() >= *at).is_some() {
+            self.remove_foreign_addresses(shared.guard.vips(), &shared.interfaces)
+                .await;
+        }
+        FollowUp::None
+    }
+
+    fn deadline(&self, _: &Shared) -> Option<Time> {
+        self.check_at
+    }
+}
+
+fn interface_name(index: u32) -> io::Result<String> {
+    // The request works on any socket.
+    let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+    Ok(rustix::net::netdevice::index_to_name(socket, index)?)
 }

@@ -1,17 +1,21 @@
 //! The addresses of the VIPs in the kernel, with their routes.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::net::IpAddr;
+use std::task::{Context, Poll, ready};
 
 use tokio::task::JoinHandle;
 
 use crate::clock::now;
 use crate::guard::firewall::ring::synthetic_next_hop_address;
 use crate::guard::interfaces::{InterfaceChange, Interfaces};
+use crate::guard::kernel::hidden::{AnchorInterface, anchor_of};
 use crate::guard::kernel::tunnel::{self, ANCHOR};
 use crate::guard::kernel::{ANY_ROUTE, ErrorsByAddress, LOOPBACK, RtnetlinkBatch, VipRoutes};
+use crate::guard::part::{FollowUp, Part, Shared, poll_task};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::{KernelError, Reporter};
-use crate::netlink::requests::await_optional_task;
 use chinthe_config::Route;
 use chinthe_core::guard::{
     Guard, GuardEvent, InterfaceIndex, OptionalKernelFeature, Report, VipIndex,
@@ -30,6 +34,8 @@ pub(crate) struct AddressLeases {
     /// removed. This guard removes them.
     former_addresses: Vec<IpAddr>,
     routes: VipRoutes,
+    /// Without it, the addresses of hidden VIPs are on `lo`.
+    anchors: Option<AnchorInterface>,
     /// The error with which the kernel has refused a VIP's route at the last renewal of the
     /// addresses.
     refused_route: Option<String>,
@@ -45,17 +51,35 @@ struct AddressLease {
     /// The VIP's addresses that the guard has added to the kernel and renews. Those of an IP
     /// version for which the interface is unusable are left out.
     addresses: Vec<IpAddr>,
+    /// The kernel has the anchors of these addresses, as it does for a hidden VIP.
+    has_anchors: bool,
     /// The MAC address of the node that gets the VIP's packets if this node doesn't have their
     /// connection: the next node in the ring. A next hop is installed for it.
     next: Option<Mac>,
     /// The nodes that were `next` before, each with the time from which its next hop may be
     /// removed. The ring's rules use that next hop until the kernel has replaced them.
     former_next: Vec<(Mac, Time)>,
+    /// Whether `former_next` has got the nodes for which an earlier guard may have left a next hop.
+    knows_earlier_next_hops: bool,
 }
 
 impl AddressLeases {
-    pub(crate) fn new(config: &GuardConfig, reporter: Reporter) -> Self {
+    pub(crate) async fn open(
+        config: &GuardConfig,
+        interfaces: &Interfaces,
+        reporter: Reporter,
+    ) -> Self {
+        let needs_anchors =
+            config.vips.iter().any(|vip| !vip.is_routed) || !config.former_addresses.is_empty();
+        let anchors = if needs_anchors {
+            reporter
+                .await_with_heartbeats(AnchorInterface::open(config.instance, &interfaces.kernel))
+                .await
+        } else {
+            None
+        };
         Self {
+            anchors,
             reporter,
             vips: vec![AddressLease::default(); config.vips.len()],
             former_addresses: config.former_addresses.clone(),
@@ -65,6 +89,12 @@ impl AddressLeases {
             },
             refused_route: None,
             renewal: None,
+        }
+    }
+
+    pub(crate) async fn close(&self, interfaces: &Interfaces) {
+        if let Some(anchors) = self.anchors {
+            anchors.close(&interfaces.kernel).await;
         }
     }
 
@@ -78,6 +108,13 @@ impl AddressLeases {
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) {
+        // An operator may have deleted the interface.
+        if let Some(anchors) = self.anchors
+            && vips.iter().any(|vip| guard.vips()[*vip].is_hidden)
+        {
+            let reopened = AnchorInterface::open(anchors.instance, &interfaces.kernel);
+            self.anchors = self.reporter.await_with_heartbeats(reopened).await;
+        }
         let batch = self.build_lease_batch(vips, guard, interfaces);
         self.apply_and_report("add", batch, guard, interfaces).await;
         // Wait until the last new IPv6 address has its local route. If the VIP were announced
@@ -134,10 +171,14 @@ impl AddressLeases {
         }
     }
 
-    /// Waits for the running renewal of the leases, and reports its result. Never returns if none
-    /// is running.
+    /// Waits for the running renewal of the leases. Never returns if none is running.
     pub(crate) async fn await_renewal(&mut self, guard: &mut Guard) {
-        let mut refused = await_optional_task(&mut self.renewal).await;
+        poll_fn(|context| self.poll_renewal(context, guard)).await;
+    }
+
+    /// Passes the result of the running renewal to `guard`, when it has ended.
+    fn poll_renewal(&mut self, context: &mut Context<'_>, guard: &mut Guard) -> Poll<()> {
+        let mut refused = ready!(poll_task(&mut self.renewal, context));
         self.report_route_refusal(refused.remove(&ANY_ROUTE).map(|error| error.to_string()));
         self.reporter
             .report_refused_addresses("renew the lease of", &refused);
@@ -145,6 +186,7 @@ impl AddressLeases {
             GuardEvent::Renewed(vips_with_refused_address(&refused, guard)),
             now(),
         );
+        Poll::Ready(())
     }
 
     fn report_route_refusal(&mut self, refusal: Option<String>) {
@@ -188,9 +230,23 @@ impl AddressLeases {
             for address in &addresses {
                 match (vip.is_hidden, vip.config.is_routed) {
                     (false, _) => batch.lease_address(interface.index(), *address),
-                    (true, false) => batch.lease_on_loopback(*address),
+                    (true, false) => {
+                        if let Some(anchors) = self.anchors {
+                            anchors.lease(&mut batch, *address);
+                        }
+                        if vip.shares_new_clients() || self.anchors.is_none() {
+                            batch.lease_for_host(LOOPBACK, *address, *address);
+                        } else {
+                            batch.remove_address(LOOPBACK, *address);
+                        }
+                    }
                     (true, true) => {
-                        tunnel::add_local_route(&mut batch, interface.index(), *address);
+                        tunnel::add_local_route(
+                            &mut batch,
+                            interface.index(),
+                            *address,
+                            Some(ANCHOR),
+                        );
                         if vip.is_routed_without_hold() {
                             batch.lease_address(interface.index(), *address);
                         } else {
@@ -209,12 +265,20 @@ impl AddressLeases {
                 .add_vip_routes(vip, &addresses, &subnets, interface.index(), &mut batch);
             let has_grown = addresses.len() > lease.addresses.len();
             lease.addresses = addresses;
+            let had_anchors = std::mem::replace(
+                &mut lease.has_anchors,
+                vip.is_hidden && !vip.config.is_routed && self.anchors.is_some(),
+            );
+            lease.expire_next_hops_of_earlier_guard(guard.reachability().cluster_node_macs());
             lease.update_next_hop(
                 vip.place_in_packet_passing_ring().next,
                 vip.config.is_routed,
                 interface.index(),
                 &mut batch,
             );
+            if lease.has_anchors && !had_anchors {
+                lease.remove_next_hops_of_hold(interface.index(), &mut batch);
+            }
             if has_grown {
                 guard.handle(GuardEvent::InterfaceChanged(at), now());
             }
@@ -260,7 +324,7 @@ impl AddressLeases {
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) {
-        let mut batch = RtnetlinkBatch::default();
+        let mut batch = RtnetlinkBatch::with_address_lifetime(guard.timing().address_lifetime());
         for (vip, interface) in vips.iter().map(|vip| {
             (
                 &guard.vips()[*vip],
@@ -270,7 +334,7 @@ impl AddressLeases {
             self.routes.remove_vip_routes(&vip.config, true, &mut batch);
             for address in vip.config.addresses.iter().copied() {
                 if !vip.config.is_routed {
-                    batch.remove_address(LOOPBACK, address);
+                    self.remove_hidden_address(address, &mut batch);
                     continue;
                 }
                 if !vip.has_hold() {
@@ -281,6 +345,13 @@ impl AddressLeases {
         }
         self.apply_and_report("remove", batch, guard, interfaces)
             .await;
+    }
+
+    fn remove_hidden_address(&self, address: IpAddr, batch: &mut RtnetlinkBatch) {
+        if let Some(anchors) = self.anchors {
+            anchors.release(batch, address);
+        }
+        batch.remove_address(LOOPBACK, address);
     }
 
     async fn apply_and_report(
@@ -311,12 +382,26 @@ impl AddressLeases {
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) -> Result<(), KernelError> {
-        let all = interfaces
+        let mut all = interfaces
             .kernel
             .all_addresses()
             .await
             .map_err(KernelError::for_action("read the addresses"))?;
-        let mut batch = RtnetlinkBatch::default();
+        // An anchor stands for its address on `lo`.
+        let configured = guard.vips().iter().flat_map(|vip| &vip.config.addresses);
+        let anchored: BTreeMap<_, _> = configured
+            .chain(&self.former_addresses)
+            .map(|address| (anchor_of(*address), *address))
+            .collect();
+        let anchors = self.anchors.map(|anchors| anchors.index);
+        for found in all
+            .iter_mut()
+            .filter(|found| Some(found.interface) == anchors)
+        {
+            found.ip = anchored.get(&found.ip).copied().unwrap_or(found.ip);
+            found.interface = LOOPBACK;
+        }
+        let mut batch = RtnetlinkBatch::with_address_lifetime(guard.timing().address_lifetime());
         self.routes.remove_routes_of_earlier_config(&mut batch);
         for vip in vips {
             let guarded = &guard.vips()[*vip];
@@ -377,7 +462,9 @@ impl AddressLeases {
                 // The earlier guard was draining this VIP, so the ring still passes its packets to
                 // this node.
                 guard.handle(GuardEvent::WasDraining(vip), now());
-                batch.remove_address(LOOPBACK, found.ip);
+                self.remove_hidden_address(found.ip, &mut batch);
+            } else if found.interface == LOOPBACK && self.former_addresses.contains(&found.ip) {
+                self.remove_hidden_address(found.ip, &mut batch);
             } else if self.former_addresses.contains(&found.ip) {
                 batch.remove_address(found.interface, found.ip);
             }
@@ -441,7 +528,44 @@ impl AddressLeases {
     }
 }
 
+impl Part for AddressLeases {
+    fn poll_event(&mut self, context: &mut Context<'_>, shared: &mut Shared) -> Poll<FollowUp> {
+        self.poll_renewal(context, &mut shared.guard)
+            .map(|()| FollowUp::None)
+    }
+}
+
 impl AddressLease {
+    fn first_address_of_each_version(&self) -> impl Iterator<Item = IpAddr> {
+        let versions = [IpAddr::is_ipv4, IpAddr::is_ipv6].into_iter();
+        versions.filter_map(|is_version| self.addresses.iter().copied().find(is_version))
+    }
+
+    /// Removes the next hops that have the VIP as their source. Its local route would keep them in the
+    /// kernel, also after the end of the anchor.
+    fn remove_next_hops_of_hold(&self, interface: u32, batch: &mut RtnetlinkBatch) {
+        for address in self.first_address_of_each_version() {
+            for mac in self
+                .former_next
+                .iter()
+                .map(|(mac, _)| *mac)
+                .chain(self.next)
+            {
+                batch.remove_next_hop(interface, address, synthetic_next_hop_address(address, mac));
+            }
+        }
+    }
+
+    /// An earlier guard may have ended before it removed a next hop, which then stays as long as the
+    /// VIP. Trying each of the `nodes` is cheaper than reading a routing table that BGP has filled.
+    fn expire_next_hops_of_earlier_guard(&mut self, nodes: &BTreeSet<Mac>) {
+        if !self.knows_earlier_next_hops && !nodes.is_empty() {
+            self.knows_earlier_next_hops = true;
+            let at = now() + LEASE_RENEWAL;
+            self.former_next.extend(nodes.iter().map(|mac| (*mac, at)));
+        }
+    }
+
     /// Adds the changes to `batch` that install a next hop for the node `next`, which gets the VIP's
     /// packets of connections that this node doesn't have. They also remove the next hops that were
     /// replaced at least [`LEASE_RENEWAL`] ago.
@@ -458,14 +582,14 @@ impl AddressLease {
         self.former_next.retain(|(mac, _)| Some(*mac) != next);
         let unused = self.former_next.extract_if(.., |(_, at)| now() >= *at);
         let unused: Vec<Mac> = unused.map(|(mac, _)| mac).collect();
-        let versions = [IpAddr::is_ipv4, IpAddr::is_ipv6];
-        for address in versions
-            .into_iter()
-            .filter_map(|is_version| self.addresses.iter().copied().find(is_version))
-        {
+        for address in self.first_address_of_each_version() {
             // The kernel removes the route together with its source address. VIPs on the tunnel
             // share their routes, so those use the tunnel's anchor address.
-            let source = if is_routed { ANCHOR } else { address };
+            let source = match (is_routed, self.has_anchors && address.is_ipv4()) {
+                (true, _) => ANCHOR,
+                (false, true) => anchor_of(address),
+                (false, false) => address,
+            };
             if let Some(mac) = next {
                 batch.add_next_hop(
                     interface,

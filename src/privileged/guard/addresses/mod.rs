@@ -2,5 +2,6 @@
 
 pub(super) mod foreign;
 pub(super) mod leases;
+pub(super) mod own_clients;
 pub(super) mod routing;
 pub(super) mod tunnel;

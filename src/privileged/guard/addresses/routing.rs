@@ -2,11 +2,14 @@
 //! maintains the [`source_routing`].
 
 use std::collections::BTreeSet;
+use std::future::poll_fn;
 use std::io;
 use std::net::IpAddr;
 use std::ops::Range;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use tokio::task::JoinHandle;
 
 use crate::clock::now;
@@ -15,8 +18,8 @@ use crate::guard::kernel::source_routing;
 use crate::guard::kernel::{
     ErrorsByAddress, Kernel, KernelNetworkTables, Neighbour, RtnetlinkBatch,
 };
+use crate::guard::part::{FollowUp, Part, Shared, poll_task};
 use crate::guard::reporter::Reporter;
-use crate::netlink::requests::await_optional_task;
 use chinthe_config::TUNNEL;
 use chinthe_core::{Mac, Time};
 
@@ -71,43 +74,38 @@ impl Routing {
         self.is_outdated = true;
     }
 
-    /// When [`Self::start_table_read_if_due`] has to read the kernel's routing tables early.
-    /// `None` if only the periodic read is pending, which needs no timer of its own.
-    pub(crate) fn early_table_read_deadline(&self) -> Option<Time> {
-        (self.running.is_none() && self.is_outdated).then(|| self.read_at + MIN_INTERVAL)
+    fn next_read_at(&self) -> Time {
+        self.read_at
+            + if self.is_outdated {
+                MIN_INTERVAL
+            } else {
+                INTERVAL
+            }
     }
 
-    /// Starts a task that reads the kernel's tables and corrects the source routing, if that is
-    /// due. The guard's loop continues meanwhile.
-    pub(crate) fn start_table_read_if_due(&mut self, interfaces: &Interfaces) {
-        if self.running.is_none()
-            && now()
-                >= self
-                    .early_table_read_deadline()
-                    .unwrap_or(self.read_at + INTERVAL)
-        {
-            self.read_at = now();
-            self.is_outdated = false;
-            // The tunnel needs no source routing: replies from a routed VIP follow the node's
-            // normal routes, and never go through the tunnel.
-            let networks = interfaces
-                .all
-                .iter()
-                .filter(|interface| interface.name != TUNNEL);
-            let vips = networks.map(|interface| (interface.index(), interface.vips.clone()));
-            let survey = read_tables_and_fix_source_routing(
-                interfaces.kernel.clone(),
-                vips.collect(),
-                self.table_numbers.clone(),
-            );
-            self.running = Some(tokio::spawn(survey));
-        }
+    /// Starts a task that reads the kernel's tables and corrects the source routing. The guard's
+    /// loop continues meanwhile.
+    fn start_table_read(&mut self, interfaces: &Interfaces) {
+        self.read_at = now();
+        self.is_outdated = false;
+        // The tunnel needs no source routing: replies from a routed VIP follow the node's
+        // normal routes, and never go through the tunnel.
+        let networks = interfaces
+            .all
+            .iter()
+            .filter(|interface| interface.name != TUNNEL);
+        let vips = networks.map(|interface| (interface.index(), interface.vips.clone()));
+        let survey = read_tables_and_fix_source_routing(
+            interfaces.kernel.clone(),
+            vips.collect(),
+            self.table_numbers.clone(),
+        );
+        self.running = Some(tokio::spawn(survey));
     }
 
-    /// Waits for the running read of the kernel's tables, and stores its result. Never returns if
-    /// none is running.
-    pub(crate) async fn await_table_read(&mut self) {
-        let result = await_optional_task(&mut self.running).await;
+    /// Stores the result of the running read of the kernel's tables, when it has ended.
+    fn poll_table_read(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let result = ready!(poll_task(&mut self.running, context));
         self.has_result = true;
         let failure = match result {
             Ok(survey) => {
@@ -125,12 +123,13 @@ impl Routing {
         {
             self.reporter.report_trouble(failure);
         }
+        Poll::Ready(())
     }
 
     /// Removes the source routing rules and their routing tables, when the guard ends.
     pub(crate) async fn remove_source_routing_at_exit(&mut self, kernel: Kernel) {
         if self.running.is_some() {
-            self.await_table_read().await;
+            poll_fn(|context| self.poll_table_read(context)).await;
         }
         if self.survey.has_rules {
             // If this fails, the next guard removes the rules.
@@ -161,6 +160,24 @@ impl Routing {
             .iter()
             .filter(move |neighbour| neighbour.interface == interface)
             .map(|neighbour| (neighbour.address, neighbour.mac))
+    }
+}
+
+#[async_trait(?Send)]
+impl Part for Routing {
+    async fn work(&mut self, shared: &mut Shared) -> FollowUp {
+        if self.running.is_none() && now() >= self.next_read_at() {
+            self.start_table_read(&shared.interfaces);
+        }
+        FollowUp::None
+    }
+
+    fn deadline(&self, _: &Shared) -> Option<Time> {
+        (self.running.is_none() && self.is_outdated).then(|| self.next_read_at())
+    }
+
+    fn poll_event(&mut self, context: &mut Context<'_>, _: &mut Shared) -> Poll<FollowUp> {
+        self.poll_table_read(context).map(|()| FollowUp::None)
     }
 }
 

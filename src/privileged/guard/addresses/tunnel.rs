@@ -6,11 +6,14 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
+use async_trait::async_trait;
+
 use crate::clock::now;
-use crate::guard::firewall::tables::GuardNftTables;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::kernel::tunnel::{self, tunnel_mac};
 use crate::guard::kernel::{Kernel, RtnetlinkBatch};
+use crate::guard::nft_tables::GuardNftTables;
+use crate::guard::part::{FollowUp, Part, Shared};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::Reporter;
 use crate::netlink::nf_tables::{self, Family, INPUT, OUTPUT, PREROUTING, TableName};
@@ -45,7 +48,7 @@ pub(crate) struct VxlanTunnel {
     /// The index of the tunnel interface, and the peers that were added to it.
     installed: (u32, BTreeSet<IpAddr>),
     /// When to try again after the kernel has refused a change of the tunnel.
-    pub(crate) retry_at: Option<Time>,
+    retry_at: Option<Time>,
 }
 
 impl VxlanTunnel {
@@ -108,13 +111,9 @@ impl VxlanTunnel {
         }
     }
 
-    /// Recreates the tunnel interface or brings it up if necessary, and updates its peers. Returns
+    /// Makes the tunnel in the kernel what it should be: present, up, and with all peers. Returns
     /// whether the interface has changed.
-    pub(crate) async fn repair_and_update_peers(
-        &mut self,
-        interfaces: &Interfaces,
-        tables: &mut GuardNftTables,
-    ) -> bool {
+    async fn reconcile(&mut self, interfaces: &Interfaces, tables: &mut GuardNftTables) -> bool {
         if self.vips.is_empty() || self.retry_at.is_some_and(|at| now() < at) {
             return false;
         }
@@ -215,6 +214,21 @@ impl VxlanTunnel {
         }
         self.retry_at = refused.map(|_| now() + RETRY_INTERVAL);
         self.retry_at.is_none()
+    }
+}
+
+#[async_trait(?Send)]
+impl Part for VxlanTunnel {
+    async fn work(&mut self, shared: &mut Shared) -> FollowUp {
+        if self.reconcile(&shared.interfaces, &mut shared.tables).await {
+            FollowUp::ReadAllInterfaces
+        } else {
+            FollowUp::None
+        }
+    }
+
+    fn deadline(&self, _: &Shared) -> Option<Time> {
+        self.retry_at
     }
 }
 

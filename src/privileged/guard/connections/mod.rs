@@ -4,14 +4,16 @@
 pub(crate) mod sockets;
 pub(super) mod waiting_clients;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::IpAddr;
+use std::task::{Context, Poll, ready};
 
+use async_trait::async_trait;
 use tokio::task::JoinHandle;
 
 use self::sockets::VipSocketSnapshot;
-use crate::guard::reporter::Reporter;
-use crate::netlink::requests::await_optional_task;
+use crate::guard::part::{FollowUp, Part, Shared, poll_task};
 use chinthe_core::guard::{ConnectionsToReset, GuardVip, GuardedVip, Report, VipIndex, VipReport};
 
 /// The result of counting and resetting TCP connections: a report with the count for each VIP, and
@@ -37,36 +39,46 @@ impl ConnectionResetter {
     pub(crate) fn queue_count_and_reset(&mut self, vip: VipIndex, reset: ConnectionsToReset) {
         *self.ordered.entry(vip).or_default() |= reset;
     }
+}
 
-    pub(crate) fn start_queued_resets(&mut self, vips: &[GuardedVip]) {
+#[async_trait(?Send)]
+impl Part for ConnectionResetter {
+    /// Starts the thread for the queued orders.
+    async fn work(&mut self, shared: &mut Shared) -> FollowUp {
+        let vips = shared.guard.vips();
         if self.running.is_none() && !self.ordered.is_empty() {
             let ordered = std::mem::take(&mut self.ordered);
             let daemon_user = self.daemon_user;
+            let with_route = vips
+                .iter()
+                .flat_map(GuardedVip::addresses_routed_to_holder)
+                .collect();
             let orders = ordered
                 .into_iter()
                 .map(|(at, reset)| (vips[at].config.clone(), vips[at].applicable_resets(reset)));
             let orders: Vec<_> = orders.collect();
             self.running = Some(tokio::task::spawn_blocking(move || {
-                count_and_reset_connections(&orders, daemon_user)
+                count_and_reset_connections(&orders, &with_route, daemon_user)
             }));
         }
+        FollowUp::None
     }
 
-    /// Waits for the thread that counts and resets connections, and reports its counts. Never
-    /// returns if it isn't running.
-    pub(crate) async fn await_and_report_counts(&mut self, reporter: &Reporter) {
+    /// Reports the counts of the thread that has ended.
+    fn poll_event(&mut self, context: &mut Context<'_>, shared: &mut Shared) -> Poll<FollowUp> {
         let ConnectionCountResult { reports, result } =
-            await_optional_task(&mut self.running).await;
+            ready!(poll_task(&mut self.running, context));
         for report in &reports {
-            reporter.queue_report(report);
+            shared.reporter.queue_report(report);
         }
         if let Err(error) = result
             && !std::mem::replace(&mut self.has_failed, true)
         {
-            reporter.report_trouble(format!(
+            shared.reporter.report_trouble(format!(
                 "can't count or reset the connections of other programs: {error}"
             ));
         }
+        Poll::Ready(FollowUp::None)
     }
 }
 
@@ -79,12 +91,15 @@ pub(crate) fn reset_all_connections(chosen: &[VipIndex], vips: &[GuardedVip]) {
     // error.
     drop(count_and_reset_connections(
         &orders.collect::<Vec<_>>(),
+        &BTreeSet::new(),
         None,
     ));
 }
 
+/// At the addresses `with_route` this node's clients reach the holder, so none is stranded.
 fn count_and_reset_connections(
     orders: &[(GuardVip, ConnectionsToReset)],
+    with_route: &BTreeSet<IpAddr>,
     daemon_user: Option<u32>,
 ) -> ConnectionCountResult {
     let addresses = orders.iter().flat_map(|(vip, _)| &vip.addresses);
@@ -94,14 +109,21 @@ fn count_and_reset_connections(
             sockets.count_remaining_after_reset(vip, reset, daemon_user)
         })
     };
-    let reports = orders
-        .iter()
-        .map(|(vip, reset)| Report::Vip(vip.id, VipReport::Connections(*reset, count(vip, *reset))))
-        .collect();
+    let mut reports = Vec::new();
+    for (vip, reset) in orders {
+        if reset.local_ports
+            && let Ok(sockets) = &sockets
+        {
+            let cut = sockets.count_at_local_ports(vip, daemon_user);
+            reports.push(Report::Vip(vip.id, VipReport::LocalPortsReset(cut)));
+        }
+        let remaining = VipReport::Connections(*reset, count(vip, *reset));
+        reports.push(Report::Vip(vip.id, remaining));
+    }
     let reset = |sockets: VipSocketSnapshot| {
-        orders
-            .iter()
-            .try_for_each(|(vip, reset)| sockets.reset_connections(vip, *reset, daemon_user))
+        orders.iter().try_for_each(|(vip, reset)| {
+            sockets.reset_connections(vip, *reset, with_route, daemon_user)
+        })
     };
     let result = sockets.and_then(reset);
     ConnectionCountResult { reports, result }

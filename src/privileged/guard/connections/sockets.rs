@@ -392,19 +392,27 @@ impl VipSocketSnapshot {
             .count() as u64
     }
 
+    /// The number of local programs' connections at a VIP's `local_ports`.
+    pub(super) fn count_at_local_ports(&self, vip: &GuardVip, daemon_user: Option<u32>) -> u64 {
+        let all = self.connections_of_other_programs(&vip.addresses, daemon_user);
+        all.filter(|socket| vip.local_ports.contains(&socket.local.port()))
+            .count() as u64
+    }
+
     /// Destroys the sockets that `reset` selects. Their programs get an error, and their peers a
-    /// TCP reset.
+    /// TCP reset. This node's clients of the addresses `with_route` still reach the holder.
     pub(super) fn reset_connections(
         &self,
         vip: &GuardVip,
         reset: ConnectionsToReset,
+        with_route: &BTreeSet<IpAddr>,
         daemon_user: Option<u32>,
     ) -> io::Result<()> {
-        let stranded = reset
-            .stranded
-            .then(|| self.local_clients_of_previous_holder(&vip.addresses));
+        let stranded = self
+            .local_clients_of_previous_holder(&vip.addresses)
+            .filter(|socket| reset.stranded && !with_route.contains(&socket.remote.ip()));
         let of_programs = self.sockets_to_reset(vip, reset, daemon_user);
-        for socket in stranded.into_iter().flatten().chain(of_programs) {
+        for socket in stranded.chain(of_programs) {
             let reply = request(
                 &self.kernel,
                 &encode_sock_diag_request(

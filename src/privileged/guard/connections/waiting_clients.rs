@@ -5,15 +5,17 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::task::JoinHandle;
 
 use super::sockets::VipSocketSnapshot;
 use crate::clock::now;
+use crate::guard::part::{FollowUp, Part, Shared, poll_task};
 use crate::guard::reporter::Reporter;
-use crate::netlink::requests::await_optional_task;
 use chinthe_core::guard::{GuardVip, GuardedVip, Report};
 use chinthe_core::{ConnectionList, TcpConnection, Time, VipId};
 use chinthe_wire::tcp;
@@ -59,48 +61,21 @@ pub(crate) struct WaitingClients {
 }
 
 impl WaitingClients {
-    /// When [`list_or_report_connections`](Self::list_or_report_connections) has to report the next
-    /// burst of connection lists. `None` if all are reported: a new listing needs no timer of its
-    /// own.
-    pub(crate) fn deadline(&self) -> Option<Time> {
-        (!self.unreported.is_empty()).then_some(self.report_at)
+    fn start_listing(&mut self, vips: &[GuardedVip]) {
+        self.listed_at = now();
+        let present = vips.iter().filter(|vip| vip.has_hold() || vip.is_hidden);
+        let present: Vec<_> = present.map(|vip| vip.config.clone()).collect();
+        self.running = Some(tokio::task::spawn_blocking(move || {
+            list_connections(&present)
+        }));
     }
 
-    /// If it is due, reports the next burst of connection lists, or starts to list the connections
-    /// again when all are reported.
-    pub(crate) fn list_or_report_connections(&mut self, vips: &[GuardedVip], reporter: &Reporter) {
-        if self.running.is_some()
-            || now() < self.deadline().unwrap_or(self.listed_at + self.interval)
-        {
-            return;
+    fn report_burst(&mut self, reporter: &Reporter) {
+        self.report_at = now() + BURST_PAUSE;
+        let rest = self.unreported.len().saturating_sub(BURST);
+        for list in self.unreported.drain(rest..) {
+            reporter.queue_report(&Report::Connections(list));
         }
-        if self.unreported.is_empty() {
-            self.listed_at = now();
-            let present = vips.iter().filter(|vip| vip.has_hold() || vip.is_hidden);
-            let present: Vec<_> = present.map(|vip| vip.config.clone()).collect();
-            self.running = Some(tokio::task::spawn_blocking(move || {
-                list_connections(&present)
-            }));
-        } else {
-            self.report_at = now() + BURST_PAUSE;
-            let rest = self.unreported.len().saturating_sub(BURST);
-            for list in self.unreported.drain(rest..) {
-                reporter.queue_report(&Report::Connections(list));
-            }
-        }
-    }
-
-    /// Waits for the thread that lists the connections, and reports the counts at `local_ports`.
-    /// Never returns if it isn't running.
-    pub(crate) async fn await_listing(&mut self, reporter: &Reporter) {
-        let listing = await_optional_task(&mut self.running).await;
-        self.interval = if listing.lists.len() > MANY_LISTS {
-            ConnectionList::LONG_INTERVAL
-        } else {
-            ConnectionList::INTERVAL
-        };
-        self.unreported = listing.lists;
-        reporter.queue_report(&Report::LocalConnections(listing.local_connections));
     }
 
     /// Sends a SYN-ACK to each client in `list`, which has the connections of a dead node. The
@@ -123,6 +98,40 @@ impl WaitingClients {
                 let _ = send_syn_ack(*connection);
             }
         }
+    }
+}
+
+#[async_trait(?Send)]
+impl Part for WaitingClients {
+    /// Reports the last listing in bursts, and then starts the next one.
+    async fn work(&mut self, shared: &mut Shared) -> FollowUp {
+        match self.deadline(shared) {
+            Some(report_at) if now() >= report_at => self.report_burst(&shared.reporter),
+            None if self.running.is_none() && now() >= self.listed_at + self.interval => {
+                self.start_listing(shared.guard.vips());
+            }
+            _ => {}
+        }
+        FollowUp::None
+    }
+
+    fn deadline(&self, _: &Shared) -> Option<Time> {
+        (!self.unreported.is_empty()).then_some(self.report_at)
+    }
+
+    /// Takes a finished listing, and reports its counts at `local_ports`.
+    fn poll_event(&mut self, context: &mut Context<'_>, shared: &mut Shared) -> Poll<FollowUp> {
+        let listing = ready!(poll_task(&mut self.running, context));
+        self.interval = if listing.lists.len() > MANY_LISTS {
+            ConnectionList::LONG_INTERVAL
+        } else {
+            ConnectionList::INTERVAL
+        };
+        self.unreported = listing.lists;
+        shared
+            .reporter
+            .queue_report(&Report::LocalConnections(listing.local_connections));
+        Poll::Ready(FollowUp::None)
     }
 }
 

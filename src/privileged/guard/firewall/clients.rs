@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
 
-use super::tables::GuardNftTables;
+use crate::guard::nft_tables::GuardNftTables;
 use crate::netlink::nf_tables::{
     Family, NftBatch, POSTROUTING, PREROUTING, TableName, parse_element_keys, set_element,
     set_elements_dump_request,

@@ -1,45 +1,52 @@
-//! The guard's firewall tables: the [`fence`], the [`ring`], and the other
-//! [`tables`].
+//! The guard's firewall tables, above all the [`fence`] and the [`ring`].
 //!
 //! The guard undoes what other programs do to them: a reload of the host's firewall removes them,
 //! or loads a saved copy.
 
 pub(crate) mod clients;
 pub(crate) mod fence;
+mod own_clients;
 pub(crate) mod own_packets;
 pub(crate) mod ring;
 pub(crate) mod shared_ports;
 pub(crate) mod spreading;
-pub(crate) mod tables;
 
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use tokio::io::unix::AsyncFd;
 
 use self::fence::{Fence, FenceTable, FencedVip, vip_numbers_in_table};
+use self::own_clients::OwnClients;
 use self::ring::{RingAddress, RingRuleInputs, RingRules};
-use self::tables::GuardNftTables;
 use crate::clock::now;
 use crate::forwarding::read_conntrack_sysctl;
 use crate::guard::interfaces::Interfaces;
+use crate::guard::nft_tables::GuardNftTables;
+use crate::guard::part::{FollowUp, Part, Shared};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::Reporter;
 use crate::launcher::channel::register_with_tokio;
+use crate::netlink::keeper::NftTableKeeper;
 use crate::netlink::nf_tables::{
     Family, NftBatch, TableName, WatchedTable, open_nftables_event_socket, read_changes_by_others,
 };
 use chinthe_config::ServedPorts;
-use chinthe_core::guard::{Guard, GuardEvent, GuardedVip, OptionalKernelFeature, Report, VipIndex};
+use chinthe_core::Time;
+use chinthe_core::guard::{
+    Guard, GuardEvent, GuardedVip, OptionalKernelFeature, Report, VipIndex, VipReport,
+};
 use chinthe_wire::beacon;
 
 /// How often the guard tries to install the fence in a row. An attempt fails if an interface
 /// disappears between the listing and the installation.
 const INSTALL_ATTEMPTS: usize = 3;
 
-/// The guard's nftables tables. They are missing if the kernel has no `nf_tables`.
+/// Keeps the guard's nftables tables in force. They are missing if the kernel has no `nf_tables`.
 pub(crate) struct Firewall {
     reporter: Reporter,
     table: TableName,
@@ -49,15 +56,17 @@ pub(crate) struct Firewall {
     /// leave. The fence depends on them, so it drops no packets of that interface's VIPs.
     without_beacons: Option<String>,
     pub(crate) ring_rules: RingRules,
+    own_clients: OwnClients,
     changes: Option<AsyncFd<OwnedFd>>,
-    pub(crate) tables: GuardNftTables,
+    /// The kernel has reported changes of its firewall rules on `changes`.
+    has_unread_changes: bool,
     pub(crate) served_ports: Vec<ServedPorts>,
 }
 
 impl Firewall {
     /// Opens the netlink sockets for the guard's nftables tables. Nothing is changed in the kernel
     /// yet.
-    pub(crate) fn open(config: &GuardConfig, tables: GuardNftTables, reporter: Reporter) -> Self {
+    pub(crate) fn open(config: &GuardConfig, tables: &GuardNftTables, reporter: Reporter) -> Self {
         let table = TableName::of_instance(config.instance);
         Self {
             reporter,
@@ -71,16 +80,16 @@ impl Firewall {
             last_fence_report: None,
             without_beacons: None,
             ring_rules: RingRules::new(table.clone(), config.timing.firewall_rule_lifetime()),
+            own_clients: OwnClients::default(),
             table,
             changes: open_nftables_event_socket()
                 .and_then(register_with_tokio)
                 .ok(),
-            tables,
+            has_unread_changes: true,
         }
     }
 
-    /// Installs the fence, the nftables table that blocks the VIPs of a hung node. It lets the
-    /// packets of each held VIP pass until this node's hold of the VIP expires.
+    /// Installs the [`Fence`]. It lets the packets of each held VIP pass until its hold expires.
     pub(crate) async fn install_fence(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
         let suspended = vips
             .iter()
@@ -192,41 +201,38 @@ impl Firewall {
         }
     }
 
-    /// Renews the lifetimes of the nftables rules of the fence and of the ring, which passes
-    /// packets on to other nodes. Also starts to check whether the fence lets the held VIPs among
-    /// `leased` pass. Does not wait for the kernel.
-    pub(crate) fn renew_fence_and_ring_rules(
-        &mut self,
-        leased: &[VipIndex],
-        vips: &[GuardedVip],
-        interfaces: &Interfaces,
-    ) {
-        self.fence.renew_held_and_query_unblocked(
-            leased
-                .iter()
-                .copied()
-                .filter(|vip| vips[*vip].has_hold())
-                .collect(),
-            now(),
-        );
-        self.ring_rules.renew_and_query_passed_on_packets(
-            self.desired_ring_rule_inputs(vips, interfaces),
-            &mut self.tables.keeper,
-        );
+    /// Renews the lifetimes of the rules of fence and ring. Also starts to check whether the fence
+    /// lets the held VIPs among `leased` pass. Does not wait for the kernel.
+    pub(crate) fn renew_rules(&mut self, leased: &[VipIndex], shared: &mut Shared) {
+        let vips = shared.guard.vips();
+        let held = leased.iter().copied().filter(|vip| vips[*vip].has_hold());
+        self.fence
+            .renew_held_and_query_unblocked(held.collect(), now());
+        let inputs = self.desired_ring_rule_inputs(vips, &shared.interfaces);
+        let keeper = &mut shared.tables.keeper;
+        self.ring_rules.query_copies(&inputs, keeper);
+        self.ring_rules.renew(inputs, keeper);
     }
 
-    pub(crate) async fn update_ring_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
+    /// Begins to find out whether new clients of a hidden VIP have lately stayed on this node.
+    pub(crate) fn query_own_clients(&mut self, vip: &GuardedVip, keeper: &NftTableKeeper) {
+        if vip.is_hidden {
+            self.own_clients.query(&vip.config, &self.table, keeper);
+        }
+    }
+
+    pub(crate) async fn update_ring_rules(&mut self, shared: &mut Shared) {
         self.report_kernel_support_for_ring();
-        let tables = self.desired_ring_rule_inputs(guard.vips(), interfaces);
-        let keeper = &mut self.tables.keeper;
-        let has_changed = self.ring_rules.install_if_changed(tables, keeper);
+        let inputs = self.desired_ring_rule_inputs(shared.guard.vips(), &shared.interfaces);
+        let keeper = &mut shared.tables.keeper;
+        let has_changed = self.ring_rules.install_if_changed(inputs, keeper);
         if has_changed
             && let Err(error) = self
                 .reporter
                 .await_with_heartbeats(keeper.await_tables_written(OptionalKernelFeature::Ring))
                 .await
         {
-            self.report_ring_nft_rules_refused(&error, guard);
+            self.report_ring_nft_rules_refused(&error, &mut shared.guard);
         }
     }
 
@@ -235,8 +241,8 @@ impl Firewall {
         guard.handle(GuardEvent::RingRulesRefused, now());
     }
 
-    /// Reports to the daemon whether the kernel supports the ring's rules, which pass packets on to
-    /// other nodes. Does nothing until the result of their dry run is known.
+    /// Reports to the daemon whether the kernel supports the rules of the [`ring`]. Does nothing
+    /// until the result of their dry run is known.
     fn report_kernel_support_for_ring(&mut self) {
         if let Some(result) = self.ring_rules.take_dry_run_result() {
             self.reporter.report_nftables_write_result(
@@ -261,61 +267,53 @@ impl Firewall {
         tables
     }
 
-    /// Waits until the kernel reports a change of its firewall rules; forever if it has no
-    /// `nf_tables`.
-    pub(crate) async fn await_nftables_event(&self) {
-        match &self.changes {
-            Some(changes) => drop(
-                changes
-                    .readable()
-                    .await
-                    .map(|mut ready| ready.clear_ready()),
-            ),
-            None => std::future::pending().await,
+    /// Reads what other programs have changed, and writes the keeper's tables again where needed.
+    /// Returns whether they have changed the fence.
+    fn undo_changes_by_others(&mut self, tables: &mut GuardNftTables) -> bool {
+        let Some(socket) = &self.changes else {
+            return false;
+        };
+        let fence = [WatchedTable {
+            key: (),
+            family: Family::Netdev,
+            name: &self.table,
+        }];
+        let (changed, has_lost) =
+            read_changes_by_others(socket.get_ref(), &fence, self.fence.netlink_port_id());
+        if has_lost {
+            self.fence.start_comparing_table_with_kernel();
+        }
+        for group in tables.keeper.take_groups_changed_by_others() {
+            tables.keeper.rewrite_tables(group);
+        }
+        tables.keeper.repair_missed_changes();
+        !changed.is_empty()
+    }
+
+    /// Passes the kernel's replies that have arrived to the state machine and the daemon.
+    fn report_replies(&mut self, shared: &mut Shared) {
+        let guard = &mut shared.guard;
+        self.report_kernel_support_for_ring();
+        self.ring_rules.report_if_passed_on_packets_went_out(guard);
+        for vip in self.own_clients.take_vips(guard.vips()) {
+            self.reporter
+                .queue_report(&Report::Vip(vip, VipReport::OwnClientStayed));
+        }
+        if let Some(error) = shared.tables.report_refused_tables(&self.reporter) {
+            self.report_ring_nft_rules_refused(&error, guard);
+        }
+        for (vip, is_open) in self.fence.take_whether_vips_are_unblocked() {
+            guard.handle(GuardEvent::FenceChecked(vip, is_open), now());
         }
     }
 
-    /// Installs the tables again that another program has changed, or that the kernel has refused.
-    /// `rules_changed`: the kernel has reported changes of its firewall rules, which are read now.
+    /// Installs the fence if that is due, or if another program has removed it.
     ///
-    /// After such a change the guard does not wait for the kernel: it is still busy with that
+    /// After such a removal the guard does not wait for the kernel: it is still busy with that
     /// program, and holds would end meanwhile.
-    pub(crate) async fn repair_changed_or_refused_tables(
-        &mut self,
-        rules_changed: bool,
-        guard: &mut Guard,
-        interfaces: &Interfaces,
-    ) {
-        let mut is_fence_changed = false;
-        if let Some(socket) = self.changes.as_ref()
-            && rules_changed
-        {
-            let fence = [WatchedTable {
-                key: (),
-                family: Family::Netdev,
-                name: &self.table,
-            }];
-            let (changed, has_lost) =
-                read_changes_by_others(socket.get_ref(), &fence, self.fence.netlink_port_id());
-            is_fence_changed = !changed.is_empty();
-            if has_lost {
-                self.fence.start_comparing_table_with_kernel();
-            }
-            for group in self.tables.keeper.take_groups_changed_by_others() {
-                self.tables.keeper.rewrite_tables(group);
-            }
-            self.tables.keeper.repair_missed_changes();
-        }
-        self.report_kernel_support_for_ring();
-        self.ring_rules.report_if_passed_on_packets_went_out(guard);
-        if let Some(error) = self.tables.report_refused_tables(&self.reporter) {
-            self.report_ring_nft_rules_refused(&error, guard);
-        }
+    async fn repair_fence(&mut self, is_changed: bool, guard: &Guard, interfaces: &Interfaces) {
         let fence = &mut self.fence;
-        for (vip, is_open) in fence.take_whether_vips_are_unblocked() {
-            guard.handle(GuardEvent::FenceChecked(vip, is_open), now());
-        }
-        let was_removed = fence.should_reinstall_after_removal(is_fence_changed, now());
+        let was_removed = fence.should_reinstall_after_removal(is_changed, now());
         let is_due = fence
             .next_installation_time()
             .is_some_and(|install_at| now() >= install_at);
@@ -344,6 +342,33 @@ impl Firewall {
                 .report_trouble("another program removed the fence; it is installed again".into());
         }
         self.report_fence_status_if_changed();
+    }
+}
+
+#[async_trait(?Send)]
+impl Part for Firewall {
+    async fn work(&mut self, shared: &mut Shared) -> FollowUp {
+        let is_fence_changed = std::mem::take(&mut self.has_unread_changes)
+            && self.undo_changes_by_others(&mut shared.tables);
+        self.report_replies(shared);
+        self.repair_fence(is_fence_changed, &shared.guard, &shared.interfaces)
+            .await;
+        FollowUp::None
+    }
+
+    fn deadline(&self, _: &Shared) -> Option<Time> {
+        self.fence.next_installation_time()
+    }
+
+    fn poll_event(&mut self, context: &mut Context<'_>, _: &mut Shared) -> Poll<FollowUp> {
+        let Some(changes) = &self.changes else {
+            return Poll::Pending;
+        };
+        if let Ok(mut readiness) = ready!(changes.poll_read_ready(context)) {
+            readiness.clear_ready();
+        }
+        self.has_unread_changes = true;
+        Poll::Ready(FollowUp::None)
     }
 }
 

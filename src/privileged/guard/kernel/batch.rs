@@ -97,12 +97,12 @@ impl RtnetlinkBatch {
         );
     }
 
-    /// Adds or renews an address with a short lifetime on the loopback interface, where the kernel
-    /// does not choose the address for new connections.
-    pub(crate) fn lease_on_loopback(&mut self, address: IpAddr) {
-        let mut message = address_message(LOOPBACK, address, host_prefix(address));
+    /// Adds or renews an address with a short lifetime and host scope, so that the kernel
+    /// does not choose it for new connections. An error is reported under `vip`.
+    pub(crate) fn lease_for_host(&mut self, interface: u32, address: IpAddr, vip: IpAddr) {
+        let mut message = address_message(interface, address, host_prefix(address));
         message.header.scope = AddressScope::Host;
-        self.lease_address_by_message(message, address);
+        self.lease_address_by_message(message, vip);
     }
 
     pub(super) fn lease_address_by_message(
@@ -117,7 +117,7 @@ impl RtnetlinkBatch {
         message
             .attributes
             .push(AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL)));
-        if address.is_ipv6() {
+        if message.header.family == AddressFamily::Inet6 {
             // Switch off the kernel's duplicate address detection. It would delay the takeover, and
             // the node has already made sure that the address is free.
             message.header.flags |= AddressHeaderFlags::Nodad;
@@ -182,7 +182,7 @@ impl RtnetlinkBatch {
     }
 
     /// Removes the route to the subnet of a VIP. The kernel would keep it while this node still has
-    /// the VIP's address on the loopback interface.
+    /// a local route for the VIP.
     pub(crate) fn remove_subnet_route(&mut self, interface: u32, address: IpAddr, prefix: u8) {
         let mut message = route_message(interface, address, prefix);
         if address.is_ipv4() {

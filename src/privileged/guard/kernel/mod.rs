@@ -10,7 +10,10 @@
 //! subnet.
 
 mod batch;
+pub(crate) mod hidden;
+mod link;
 mod routes;
+pub(super) mod routes_to_holder;
 pub(super) mod source_routing;
 mod tables;
 pub(crate) mod tunnel;
@@ -21,28 +24,25 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, Parseable,
-};
+use futures_util::{StreamExt, stream};
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, Parseable};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
-use rtnetlink::packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, InfoKind, InfoPortKind, LinkAttribute, LinkFlags, LinkInfo,
-    LinkMessage,
-};
+use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::{RouteMessage, RouteType};
-use rtnetlink::{MulticastGroup, RouteMessageBuilder};
 
+use crate::launcher::channel::register_with_tokio;
 use crate::netlink;
 use crate::netlink::requests::NetlinkRequestThread;
 use chinthe_core::Mac;
 use chinthe_core::timing::SLOWEST;
 
 pub(crate) use self::batch::{RtnetlinkBatch, network_address};
+pub(crate) use self::link::Link;
 pub(crate) use self::routes::{ANY_ROUTE, VipRoutes};
 pub(crate) use self::tables::{KernelNetworkTables, KernelRoute, MAIN_TABLE};
 
@@ -135,25 +135,6 @@ pub(crate) enum InterfaceEvent {
     Unknown,
 }
 
-/// A network interface.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
-pub(crate) struct Link {
-    pub(crate) index: u32,
-    pub(crate) name: String,
-    pub(crate) mac: Mac,
-    pub(crate) mtu: u16,
-    /// The interface is up and has a carrier.
-    pub(crate) up: bool,
-    /// The interface can have IPv6 addresses.
-    pub(crate) has_ipv6: bool,
-    /// The fence, which blocks the VIPs of a hung node, has to filter this interface. False for the
-    /// loopback interface and for ports of a bridge or a bond: the fence filters the bridge or bond
-    /// itself.
-    pub(crate) needs_fence: bool,
-    pub(crate) is_bridge: bool,
-}
-
 impl Kernel {
     /// Opens the netlink sockets. Also returns the stream of changes of interfaces and addresses.
     /// Needs a tokio runtime.
@@ -161,15 +142,16 @@ impl Kernel {
         Self,
         impl futures_util::Stream<Item = InterfaceEvent> + Unpin,
     )> {
-        let groups = [
-            MulticastGroup::Link,
-            MulticastGroup::Ipv4Ifaddr,
-            MulticastGroup::Ipv6Ifaddr,
-        ];
-        let (connection, _handle, messages) = rtnetlink::new_multicast_connection(&groups)?;
-        tokio::spawn(connection);
-        let changes = messages
-            .filter_map(|(message, _)| std::future::ready(parse_interface_event(message.payload)));
+        let groups = libc::RTMGRP_LINK | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
+        let socket = register_with_tokio(netlink::open_socket(None, groups as u32)?)?;
+        let batches = stream::unfold(socket, |socket| async {
+            socket.readable().await.ok()?.clear_ready();
+            Some((
+                stream::iter(read_interface_events(socket.get_ref())),
+                socket,
+            ))
+        });
+        let changes = Box::pin(batches.flatten());
         let queries = NetlinkRequestThread::start("netlink", None);
         let requests = NetlinkRequestThread::start("addresses", None);
         let error = queries.start_error().or(requests.start_error());
@@ -197,19 +179,14 @@ impl Kernel {
             .await
         {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
-            found => Ok(found?.first().map(parse_link)),
+            found => Ok(found?.pop()),
         }
     }
 
     /// Reads all network interfaces from the kernel.
     pub(crate) async fn links(&self) -> io::Result<Vec<Link>> {
         let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
-        Ok(self
-            .query(request, NLM_F_DUMP)
-            .await?
-            .iter()
-            .map(parse_link)
-            .collect())
+        self.query(request, NLM_F_DUMP).await
     }
 
     /// The usable addresses of an interface: those whose duplicate address detection is neither
@@ -310,8 +287,34 @@ fn query<T: Parseable<[u8]>>(
         .into_result()?;
     Ok(messages
         .iter()
-        .filter_map(|message| T::parse(message).ok())
+        .filter_map(|message| parse_readable_attributes(message))
         .collect())
+}
+
+/// Parses a message without the attributes that the library can't read, such as a label in Latin-1.
+/// The library refuses the whole message for one of them.
+fn parse_readable_attributes<T: Parseable<[u8]>>(message: &[u8]) -> Option<T> {
+    if let Ok(parsed) = T::parse(message) {
+        return Some(parsed);
+    }
+    // The headers of addresses have 8 bytes, and those of routes, rules and neighbours 12.
+    let headers = [8, 12]
+        .into_iter()
+        .filter_map(|length| message.split_at_checked(length));
+    let (header, mut rest) = headers
+        .into_iter()
+        .find(|(header, _)| T::parse(header).is_ok())?;
+    let mut readable = header.to_vec();
+    while let Some(length) = rest
+        .first_chunk()
+        .map(|length| usize::from(u16::from_ne_bytes(*length)))
+    {
+        let attribute = rest.split_off(..length.max(4).next_multiple_of(4).min(rest.len()))?;
+        if T::parse(&[header, attribute].concat()).is_ok() {
+            readable.extend(attribute);
+        }
+    }
+    T::parse(&readable).ok()
 }
 
 /// Encodes one netlink message of a request, with its header and its padding.
@@ -325,23 +328,31 @@ fn encode(request: RouteNetlinkMessage, flags: u16, sequence: usize) -> Vec<u8> 
     bytes
 }
 
-fn parse_interface_event(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<InterfaceEvent> {
-    let message = match payload {
-        NetlinkPayload::InnerMessage(message) => message,
-        NetlinkPayload::Overrun(_) => return Some(InterfaceEvent::Unknown),
-        _ => return None,
-    };
-    match message {
-        // The guard itself adds and renews these addresses, so the event shows nothing new.
-        RouteNetlinkMessage::NewAddress(message) if has_short_lease_lifetime(&message) => None,
-        RouteNetlinkMessage::NewAddress(message) | RouteNetlinkMessage::DelAddress(message) => {
-            Some(InterfaceEvent::Address {
-                interface: message.header.index,
+/// The notifications that have arrived.
+fn read_interface_events(socket: &OwnedFd) -> Vec<InterfaceEvent> {
+    let mut events = Vec::new();
+    let has_lost = netlink::read_events(socket, |packet| {
+        events.extend(
+            netlink::messages(packet).filter_map(|message| parse_interface_event(&message)),
+        );
+    });
+    events.extend(has_lost.unwrap_or(true).then_some(InterfaceEvent::Unknown));
+    events
+}
+
+fn parse_interface_event(message: &netlink::Message<'_>) -> Option<InterfaceEvent> {
+    match message.kind {
+        libc::RTM_NEWADDR | libc::RTM_DELADDR => {
+            let address: AddressMessage = parse_readable_attributes(message.body)?;
+            // The guard itself adds and renews these addresses, so the event shows nothing new.
+            let is_lease = message.kind == libc::RTM_NEWADDR && has_short_lease_lifetime(&address);
+            (!is_lease).then_some(InterfaceEvent::Address {
+                interface: address.header.index,
             })
         }
-        RouteNetlinkMessage::NewLink(message) => Some(InterfaceEvent::Link(parse_link(&message))),
-        RouteNetlinkMessage::DelLink(message) => Some(InterfaceEvent::LinkRemoved {
-            interface: message.header.index,
+        libc::RTM_NEWLINK => Link::parse(message.body).ok().map(InterfaceEvent::Link),
+        libc::RTM_DELLINK => Some(InterfaceEvent::LinkRemoved {
+            interface: Link::parse(message.body).ok()?.index,
         }),
         _ => None,
     }
@@ -407,59 +418,21 @@ fn local_address(message: &AddressMessage) -> Option<IpAddr> {
     })
 }
 
-fn parse_link(message: &LinkMessage) -> Link {
-    let flags = message.header.flags;
-    let mut link = Link {
-        index: message.header.index,
-        name: String::new(),
-        mac: Mac::default(),
-        up: flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
-        mtu: 0,
-        has_ipv6: false,
-        is_bridge: false,
-        needs_fence: !flags.contains(LinkFlags::Loopback) && !is_bridge_or_bond_port(message),
-    };
-    for attribute in &message.attributes {
-        match attribute {
-            LinkAttribute::IfName(name) => link.name.clone_from(name),
-            LinkAttribute::Address(bytes) => {
-                if let Ok(mac) = <[u8; 6]>::try_from(bytes.as_slice()) {
-                    link.mac = Mac(mac);
-                }
-            }
-            LinkAttribute::Mtu(mtu) => link.mtu = u16::try_from(*mtu).unwrap_or(u16::MAX),
-            LinkAttribute::LinkInfo(infos) => {
-                link.is_bridge = infos.contains(&LinkInfo::Kind(InfoKind::Bridge));
-            }
-            LinkAttribute::AfSpecUnspec(families) => link.has_ipv6 = has_ipv6(families),
-            _ => {}
-        }
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_whose_label_is_not_utf8_is_read() {
+        let ip = IpAddr::from([192, 0, 2, 1]);
+        let mut message = batch::address_message(3, ip, 24);
+        message
+            .attributes
+            .insert(0, AddressAttribute::Label("eth1:?".into()));
+        let mut bytes = encode(RouteNetlinkMessage::NewAddress(message), 0, 0).split_off(16);
+        let mark = bytes.iter().position(|byte| *byte == b'?').unwrap();
+        bytes[mark] = 0xfc;
+        let read = InterfaceAddress::new(parse_readable_attributes(&bytes).unwrap()).unwrap();
+        assert_eq!((read.interface, read.ip, read.prefix), (3, ip, 24));
     }
-    link
-}
-
-/// Whether an interface can have IPv6 addresses. Without support for IPv6, the kernel reports
-/// nothing about it.
-fn has_ipv6(families: &[AfSpecUnspec]) -> bool {
-    let ipv6 = families.iter().filter_map(|family| match family {
-        AfSpecUnspec::Inet6(settings) => Some(settings),
-        _ => None,
-    });
-    ipv6.flatten().any(
-        |setting| matches!(setting, AfSpecInet6::DevConf(settings) if settings.disable_ipv6 == 0),
-    )
-}
-
-/// Whether an interface is a port of a bridge or a bond. An interface in a VRF also has a
-/// controller, but is no port.
-fn is_bridge_or_bond_port(message: &LinkMessage) -> bool {
-    let has_controller = message
-        .attributes
-        .iter()
-        .any(|attribute| matches!(attribute, LinkAttribute::Controller(index) if *index != 0));
-    let is_in_vrf = message.attributes.iter().any(|attribute| match attribute {
-        LinkAttribute::LinkInfo(infos) => infos.contains(&LinkInfo::PortKind(InfoPortKind::Vrf)),
-        _ => false,
-    });
-    has_controller && !is_in_vrf
 }

@@ -19,6 +19,7 @@ use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol
 use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
 
 use super::batch::{route_message, rule_message};
+use super::hidden::anchor_of;
 use super::{MAIN_TABLE, RtnetlinkBatch};
 use chinthe_config::Route;
 use chinthe_core::VipId;
@@ -64,8 +65,18 @@ impl VipRoutes {
                 batch.add_subnet_route(interface, route.source, route.prefix);
                 continue;
             }
-            let mut message =
-                configured_route_message(route, interface, routing_table_number(vip.is_hidden));
+            let has_anchor = vip.is_hidden && !vip.config.is_routed;
+            let source = if has_anchor {
+                anchor_of(route.source)
+            } else {
+                route.source
+            };
+            let mut message = configured_route_message(
+                route,
+                source,
+                interface,
+                routing_table_number(vip.is_hidden),
+            );
             if route.to.is_ipv6() {
                 message.attributes.push(batch.route_lifetime());
             }
@@ -110,11 +121,17 @@ impl VipRoutes {
 }
 
 fn remove_route_and_rules(route: &Route, is_hidden: bool, batch: &mut RtnetlinkBatch) {
-    batch.remove_route(
-        *route,
-        configured_route_message(route, ANY_INTERFACE, routing_table_number(is_hidden)),
-    );
+    let message = |source| {
+        configured_route_message(
+            route,
+            source,
+            ANY_INTERFACE,
+            routing_table_number(is_hidden),
+        )
+    };
+    batch.remove_route(*route, message(route.source));
     if is_hidden {
+        batch.remove_route(*route, message(anchor_of(route.source)));
         for rule in ip_rules_for_route_of_unheld_vip(route) {
             batch.remove_routing_rule(ANY_ROUTE, rule);
         }
@@ -143,7 +160,13 @@ fn ip_rules_for_route_of_unheld_vip(route: &Route) -> [RuleMessage; 2] {
     [more_specific, rule(HIDDEN_TABLE, priority + 1)]
 }
 
-fn configured_route_message(route: &Route, interface: u32, table: u32) -> RouteMessage {
+/// An IPv4 route ends with the address `source`.
+fn configured_route_message(
+    route: &Route,
+    source: IpAddr,
+    interface: u32,
+    table: u32,
+) -> RouteMessage {
     let mut message = route_message(interface, route.to, route.prefix);
     message.attributes.push(RouteAttribute::Table(table));
     message.header.protocol = PROTOCOL;
@@ -165,7 +188,7 @@ fn configured_route_message(route: &Route, interface: u32, table: u32) -> RouteM
         route
             .to
             .is_ipv4()
-            .then(|| RouteAttribute::PrefSource(route.source.into())),
+            .then(|| RouteAttribute::PrefSource(source.into())),
     );
     message
 }

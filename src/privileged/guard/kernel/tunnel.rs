@@ -143,13 +143,18 @@ pub(crate) fn lease_tunnel_placeholder_address(batch: &mut RtnetlinkBatch, inter
 }
 
 /// Adds or renews a local route for a VIP, so that the kernel accepts its packets although no
-/// interface has the address.
-pub(crate) fn add_local_route(batch: &mut RtnetlinkBatch, interface: u32, vip: IpAddr) {
+/// interface has the address. An IPv4 route ends with the last address of `interface`.
+pub(crate) fn add_local_route(
+    batch: &mut RtnetlinkBatch,
+    interface: u32,
+    vip: IpAddr,
+    source: Option<IpAddr>,
+) {
     let mut message = local_route_message(interface, vip);
-    message.attributes.push(if vip.is_ipv4() {
-        RouteAttribute::PrefSource(ANCHOR.into())
+    message.attributes.extend(if vip.is_ipv4() {
+        source.map(|source| RouteAttribute::PrefSource(source.into()))
     } else {
-        batch.route_lifetime()
+        Some(batch.route_lifetime())
     });
     batch.push(
         vip,

@@ -1,12 +1,10 @@
-//! The guard's packets: announcements, probes and their replies, and resignations.
+//! The guard's packets: announcements, probes and resignations.
 
 pub(super) mod direct_requests;
+pub(super) mod packet_reader;
 
-use std::collections::BTreeSet;
-use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
-use std::task::Poll;
 
 use crate::clock::now;
 use crate::guard::addresses::routing::Routing;
@@ -14,15 +12,15 @@ use crate::guard::interfaces::{Interface, Interfaces};
 use crate::guard::reporter::Reporter;
 use chinthe_core::guard::{Guard, GuardEvent, InterfaceIndex, Network, ProbeTarget, VipReport};
 use chinthe_core::{Mac, Message, Resignation};
+use chinthe_wire::message;
 use chinthe_wire::seal::{Route, Sealer};
-use chinthe_wire::{AddressUse, message};
 
 /// Sends resignations to the other nodes: the messages with which the guard gives up VIPs in the
 /// name of a dead or hung daemon.
 pub(crate) struct ResignationSender {
     /// This node's own address.
     address: IpAddr,
-    pub(crate) socket: UdpSocket,
+    socket: UdpSocket,
     pub(crate) sealer: Sealer,
     recipients: Vec<SocketAddr>,
 }
@@ -174,72 +172,4 @@ pub(crate) fn pass_neighbours_to_guard(
         }
     }
     guard.handle(GuardEvent::Networks(networks), now());
-}
-
-/// Reads the ARP, ND and ICMP packets of all interfaces. Returns the events for the guard, with
-/// each pair of a VIP and a MAC address that claims it only once, and whether more packets may be
-/// queued.
-pub(crate) fn read_arp_nd_and_ping_packets(interfaces: &Interfaces) -> (Vec<GuardEvent>, bool) {
-    let mut events = Vec::new();
-    let mut claims = BTreeSet::new();
-    let mut more = false;
-    for (at, interface) in InterfaceIndex::enumerate(&interfaces.all) {
-        let Some(open) = &interface.open else {
-            continue;
-        };
-        let vip_with = |address| {
-            interfaces
-                .vip_with_address(address)
-                .filter(|vip| interfaces.vips[*vip].interface == at)
-        };
-        events.extend(
-            open.echo
-                .read_replies()
-                .into_iter()
-                .filter_map(vip_with)
-                .map(GuardEvent::EchoReply),
-        );
-        let (packets, has_more) = open.neighbours.read_packets();
-        more |= has_more;
-        for (shown, mac) in packets
-            .into_iter()
-            .filter(|(_, mac)| !interfaces.is_own_mac(*mac))
-        {
-            match shown {
-                AddressUse::Claimed(address) => match vip_with(address) {
-                    Some(vip) => drop(claims.insert((vip, mac))),
-                    None => events.push(GuardEvent::Heard(at, address, mac)),
-                },
-                AddressUse::Probed(address) => {
-                    events.extend(vip_with(address).map(|vip| GuardEvent::Probed(vip, mac)));
-                }
-            }
-        }
-    }
-    events.extend(
-        claims
-            .into_iter()
-            .map(|(vip, mac)| GuardEvent::Claimed(vip, mac)),
-    );
-    (events, more)
-}
-
-/// Waits until a packet has arrived on one of the interfaces.
-pub(crate) async fn await_arp_or_nd_packet(interfaces: &Interfaces) {
-    poll_fn(|context| {
-        let mut ready = false;
-        for interface in interfaces
-            .all
-            .iter()
-            .filter_map(|interface| interface.open.as_ref())
-        {
-            ready |= interface.neighbours.poll_readable(context).is_ready();
-        }
-        if ready {
-            Poll::Ready(())
-        } else {
-            Poll::Pending
-        }
-    })
-    .await;
 }

@@ -6,16 +6,27 @@ use std::rc::Rc;
 
 use tokio::io::unix::AsyncFd;
 
-use super::{
-    AddressLeases, ClientSpreading, ConnectionResetter, DirectArpNdRequests, Firewall,
-    ForeignVipAddressRemover, GuardProcess, Interfaces, Reporter, ResignationSender, Routing,
-    VxlanTunnel, WaitingClients,
-};
+use super::GuardProcess;
+use super::parts::{InterfaceWatch, Parts, StateMachineTimers};
 use crate::clock::now;
-use crate::guard::firewall::tables::GuardNftTables;
-use crate::guard::firewall::{own_packets, shared_ports};
+use crate::guard::addresses::foreign::ForeignVipAddressRemover;
+use crate::guard::addresses::leases::AddressLeases;
+use crate::guard::addresses::own_clients::OwnClientRouting;
+use crate::guard::addresses::routing::Routing;
+use crate::guard::addresses::tunnel::VxlanTunnel;
+use crate::guard::connections::ConnectionResetter;
+use crate::guard::connections::waiting_clients::WaitingClients;
+use crate::guard::firewall::spreading::ClientSpreading;
+use crate::guard::firewall::{Firewall, own_packets, shared_ports};
+use crate::guard::interfaces::Interfaces;
 use crate::guard::kernel::Kernel;
+use crate::guard::network::ResignationSender;
+use crate::guard::network::direct_requests::DirectArpNdRequests;
+use crate::guard::network::packet_reader::PacketReader;
+use crate::guard::nft_tables::GuardNftTables;
+use crate::guard::part::Shared;
 use crate::guard::protocol::{GuardConfig, Order};
+use crate::guard::reporter::Reporter;
 use crate::launcher::channel::{Channel, Received, register_with_tokio};
 use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
 use chinthe_core::guard::{Guard, OptionalKernelFeature, Report};
@@ -49,13 +60,13 @@ async fn run(socket: OwnedFd, scope: Scope, unconfined: Option<String>) -> io::R
     }
     let (kernel, changes) = Kernel::open()?;
     let mut tables = GuardNftTables::open(config.instance, spare_owner);
-    let ports = &config.shared_ports;
+    let shared = &config.shared_ports;
     tables.install_or_remove(
         OptionalKernelFeature::SharedPorts,
-        (!ports.is_empty()).then(|| {
+        (!shared.is_empty()).then(|| {
             shared_ports::build_shared_ports_table(
                 &tables.table_name(OptionalKernelFeature::SharedPorts),
-                ports,
+                shared,
             )
         }),
     );
@@ -72,33 +83,44 @@ async fn run(socket: OwnedFd, scope: Scope, unconfined: Option<String>) -> io::R
         return Ok(());
     };
     let inherits_holds = config.vips.iter().any(|vip| vip.inherited.hold.is_some());
-    let mut process = GuardProcess {
-        orders,
-        interfaces,
-        leases: AddressLeases::new(&config, reporter.clone()),
-        spreading: ClientSpreading::new(&config, &mut tables),
-        firewall: Firewall::open(&config, tables, reporter.clone()),
-        tunnel,
-        foreign: ForeignVipAddressRemover::new(reporter.clone(), config.vips.len()),
+    let parts = Parts {
+        leases: AddressLeases::open(&config, &interfaces, reporter.clone()).await,
+        packets: PacketReader::new(),
+        timers: StateMachineTimers,
+        interface_watch: InterfaceWatch::new(changes),
         routing: Routing::new(config.instance, reporter.clone()),
-        direct_requests: DirectArpNdRequests::default(),
+        own_clients: OwnClientRouting::new(&config, reporter.clone()),
         connections: ConnectionResetter::default(),
         waiting_clients: WaitingClients::default(),
+        foreign: ForeignVipAddressRemover::new(reporter.clone(), config.vips.len()),
+        tunnel,
+        spreading: ClientSpreading::new(&config, &mut tables),
+        firewall: Firewall::open(&config, &tables, reporter.clone()),
+    };
+    let mut process = GuardProcess {
+        orders,
+        parts,
+        direct_requests: DirectArpNdRequests::default(),
         peers: ResignationSender::open(config.address, config.sealer)?,
-        guard: Guard::new(config.vips, config.timing, now()),
-        reporter,
+        shared: Shared {
+            guard: Guard::new(config.vips, config.timing, now()),
+            interfaces,
+            tables,
+            reporter,
+        },
         has_ended: false,
     };
     process.carry_out_actions().await;
-    let keeper = &process.firewall.tables.keeper;
-    process.firewall.ring_rules.start_dry_run(keeper);
+    let keeper = &process.shared.tables.keeper;
+    process.parts.firewall.ring_rules.start_dry_run(keeper);
     if !inherits_holds && !process.has_ended {
         let _ = process
+            .shared
             .reporter
             .await_with_heartbeats(keeper.request_barrier().wait())
             .await;
     }
-    process.run(changes).await
+    process.run().await
 }
 
 /// Waits for the daemon's first order, and returns its configuration. The order can come with the

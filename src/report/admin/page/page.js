@@ -3,8 +3,11 @@
 
 const REFRESH_MS = 1000;
 const TIMEOUT_MS = 4000;
+const COMMAND_TIMEOUT_MS = 40_000; // a command waits for the other nodes
 const PLOT_SECONDS = 120;
 const RATE_SAMPLES = 5; // the other nodes' numbers arrive in steps of about a second
+const SETTLE_SECONDS = 4; // the numbers of a node that comes or goes follow its state within this time
+const MOVE_TIMEOUT_MS = 60_000; // as for the commands
 const RESULT_MS = 8000; // a success message disappears after this time; an error stays
 const root = document.documentElement;
 const byId = (id) => document.getElementById(id);
@@ -12,6 +15,7 @@ const byId = (id) => document.getElementById(id);
 // ---- Refresh ----
 
 // Makes `node` equal to `fresh`. Equal parts are not replaced, so that focus, selection and scroll position stay.
+// A child with an id keeps it, so that a button never comes to stand for something else.
 function update(node, fresh) {
   if (node.nodeType !== Node.ELEMENT_NODE) {
     if (node.nodeValue !== fresh.nodeValue) node.nodeValue = fresh.nodeValue;
@@ -22,14 +26,48 @@ function update(node, fresh) {
     if (node.getAttribute(name) !== value) node.setAttribute(name, value);
   }
   if (node.hasAttribute('data-live')) return; // this script writes the content
-  const children = [...fresh.childNodes];
-  children.forEach((child, index) => {
-    const old = node.childNodes[index];
-    if (!old) node.append(child);
-    else if (old.nodeName !== child.nodeName || old.id !== child.id) old.replaceWith(child);
-    else update(old, child);
-  });
-  while (node.childNodes.length > children.length) node.lastChild.remove();
+  const old = [...node.childNodes];
+  const named = new Map(old.filter(({ id }) => id).map((child) => [child.id, child]));
+  const unnamed = old.filter(({ id }) => !id).values();
+  const children = new Set([...fresh.childNodes].map((child) => {
+    const same = child.id ? named.get(child.id) : unnamed.next().value;
+    if (same?.nodeName !== child.nodeName) return child;
+    update(same, child);
+    return same;
+  }));
+  for (const child of old) if (!children.has(child)) child.remove();
+  let next = node.firstChild;
+  for (const child of children) {
+    if (child === next) next = next.nextSibling;
+    else node.insertBefore(child, next);
+  }
+}
+
+// Runs `change`, and scrolls so that the row under the pointer or with the focus stays in its place.
+function keepRowInPlace(change) {
+  const row = document.querySelector('tbody tr:hover') ?? document.querySelector('tbody tr:has(:focus-visible)');
+  const before = row?.getBoundingClientRect();
+  change();
+  if (!row?.checkVisibility() || before.bottom < 0 || before.top > innerHeight) return;
+  for (const scroller of [row.closest('.wide'), window]) scroller.scrollBy(0, row.getBoundingClientRect().top - before.top);
+}
+
+// Leaves only the backends whose service, name or address has the filter's text.
+function filter(page) {
+  const text = byId('filter').value.trim().toLowerCase();
+  for (const service of page.querySelectorAll('.service')) {
+    for (const row of service.querySelectorAll('tbody tr')) {
+      row.hidden = !`${row.id.slice('backend-'.length)} ${row.firstChild.textContent}`.toLowerCase().includes(text);
+    }
+    service.hidden = text !== '' && !service.querySelector('tbody tr:not([hidden])');
+  }
+  root.classList.toggle('filtered', text !== '');
+}
+
+async function fetchPage(headers) {
+  const answer = await fetch('/', { headers, cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT_MS) });
+  if (!answer.ok) throw new Error(answer.statusText);
+  return new DOMParser().parseFromString(await answer.text(), 'text/html');
 }
 
 let refreshing = false, refreshAgain = false, timer = 0, lastAnswer = new Date();
@@ -40,15 +78,17 @@ async function refresh() {
   clearTimeout(timer);
   const start = performance.now();
   try {
-    const answer = await fetch('/', { cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT_MS) });
-    if (!answer.ok) throw new Error(answer.statusText);
-    const fresh = new DOMParser().parseFromString(await answer.text(), 'text/html');
+    const fresh = await fetchPage({});
     for (const { id } of document.querySelectorAll('details[open]')) fresh.getElementById(id)?.setAttribute('open', '');
-    update(document.querySelector('main'), fresh.querySelector('main'));
+    filter(fresh);
+    keepRowInPlace(() => {
+      for (const part of ['#seen', 'main']) update(document.querySelector(part), fresh.querySelector(part));
+    });
     if (document.title !== fresh.title) document.title = fresh.title;
     lastAnswer = new Date();
     setStale(false);
     drawPlots();
+    if (start > awaited?.since) reportMove();
   } catch {
     setStale(true);
   }
@@ -62,7 +102,7 @@ function setStale(stale) {
   root.classList.toggle('stale', stale);
   const line = byId('stale');
   line.hidden = !stale;
-  const text = stale ? `This node has not answered since ${lastAnswer.toTimeString().slice(0, 8)}. The data below is old.` : '';
+  const text = stale ? `This node has not answered since ${lastAnswer.toISOString().slice(11, 19)} UTC. The data below is old.` : '';
   if (line.textContent !== text) line.textContent = text;
 }
 
@@ -75,9 +115,14 @@ function followEvents() {
 // ---- Plots: new connections per second ----
 
 const samples = new Map(); // service -> [{ time, total }]
+let running = document.querySelector('main').dataset.running, settledAt = 0;
 
 function drawPlots() {
   const now = performance.now() / 1000;
+  // The total of a node that returns is no new connections.
+  const nodes = document.querySelector('main').dataset.running;
+  if (nodes !== running) [running, settledAt] = [nodes, now + SETTLE_SECONDS];
+  if (now < settledAt) return samples.clear();
   for (const svg of document.querySelectorAll('svg[data-total]')) {
     const points = samples.get(svg.dataset.plot) ?? [];
     const total = Number(svg.dataset.total);
@@ -108,6 +153,7 @@ function drawPlots() {
 
 let token = '';     // stored only here, until the page is closed
 let action = null;  // what the open dialog asks about
+let awaited = null; // the action whose VIPs have not moved yet
 let resultTimer = 0;
 
 const EFFECTS = {
@@ -123,21 +169,24 @@ const EFFECTS = {
     vip: 'The selected node takes the VIP over now, and holds it whenever it can. Open connections continue on the old holder.',
   },
   ready: {
-    backend: 'It gets new connections as soon as it is up.',
+    backend: 'It gets new connections as soon as a new health check passes.',
     node: 'It can hold VIPs again, and takes over those for which it has the highest priority.',
   },
 };
 
-function openDialog({ kind, name, state, nodes, moved }) {
+function openDialog({ kind, name, state, nodes, moved, warning }) {
   action = { kind, name, state };
   byId('confirm-title').textContent = `${state} ${name}?`;
   byId('confirm-effect').textContent = EFFECTS[state][kind];
+  byId('confirm-warning').textContent = warning ?? '';
+  byId('confirm-warning').hidden = !warning;
   const options = state === 'move' ? nodes.split(' ').filter(Boolean).map((node) => new Option(node)) : [];
   if (moved !== undefined) options.push(new Option('the node with the highest priority', ''));
   byId('confirm-node').replaceChildren(...options);
   byId('confirm-node').parentElement.hidden = state !== 'move';
   // A forgotten move would surprise the next operator.
   byId('confirm-duration').value = state === 'move' ? '10m' : '';
+  byId('confirm-reason').value = '';
   showDuration();
   byId('confirm').showModal();
 }
@@ -153,36 +202,65 @@ async function send({ kind, name, state }, node, duration) {
   if (state === 'move') request.holder = node || null;
   else request.state = state;
   if (duration) request.for = duration;
+  request.reason = byId('confirm-reason').value;
   const setting = state !== 'move' ? state : node ? `holder ${node}` : 'automatic choice of the holder';
+  awaited = null;
+  showResult(`${name}: waiting for the nodes…`, 'doubt');
   try {
     const answer = await fetch('/api/v1/administration', {
       method: 'POST',
       headers: { 'Content-Type': 'application/json', Authorization: `Bearer ${token}` },
       body: JSON.stringify(request),
-      // The drain of a node can wait for another one's start.
-      signal: AbortSignal.timeout(kind === 'node' ? 30_000 : TIMEOUT_MS),
+      signal: AbortSignal.timeout(COMMAND_TIMEOUT_MS),
     });
     const document = await answer.json();
     if (answer.status === 401) setToken('');
     const success = `${name}: ${setting}${duration ? ` for ${duration}` : ''}.`;
-    showResult(answer.ok ? success : `Refused: ${document.detail}.`, answer.ok);
+    const warnings = (document.warnings ?? []).map(({ message }) => ` Warning: ${message}.`).join('');
+    const failure = `${answer.status === 504 ? 'Not confirmed' : 'Refused'}: ${document.detail}.`;
+    const result = [success + warnings, warnings ? 'bad' : 'good'];
+    if (!answer.ok) showResult(failure, 'bad');
+    else awaited = { line: `pending-${kind}-${name}`, since: performance.now(), result };
   } catch {
-    showResult('No answer. The change may or may not have been made.', false);
+    showResult('No answer. The change may or may not have been made.', 'bad');
   }
   refresh();
 }
 
-function showResult(text, success) {
-  byId('result').textContent = text;
-  byId('result').className = success ? 'good' : 'bad';
-  clearTimeout(resultTimer);
-  if (success) resultTimer = setTimeout(() => { byId('result').textContent = ''; }, RESULT_MS);
+// The page has a line for each override whose VIPs have not moved yet.
+function reportMove() {
+  const delay = byId(awaited.line)?.textContent;
+  if (delay && performance.now() - awaited.since < MOVE_TIMEOUT_MS) return showResult(`Waiting: ${delay}.`, 'doubt');
+  showResult(...(delay ? [`Not done: ${delay}. The override stays.`, 'bad'] : awaited.result));
+  awaited = null;
 }
 
-// Shows the buttons if there is a token. The node checks it with the first action.
+function showResult(text, kind) {
+  if (byId('result').textContent !== text) byId('result').textContent = text;
+  byId('result').className = kind;
+  clearTimeout(resultTimer);
+  if (kind === 'good') resultTimer = setTimeout(() => { byId('result').textContent = ''; }, RESULT_MS);
+}
+
+// Shows the buttons if there is a token.
 function setToken(value) {
   token = value;
   root.classList.toggle('operator', token !== '');
+  (token ? byId('forget') : byId('controls').querySelector('input')).focus({ preventScroll: true });
+}
+
+// Asks for the page with the token, so that a wrong one shows before the first action.
+async function tryToken(value) {
+  if (!/^[!-~]+$/.test(value)) return showResult('Refused: a token has only ASCII letters, digits and signs.', 'bad');
+  try {
+    if (!('operator' in (await fetchPage({ Authorization: `Bearer ${value}` })).body.dataset)) {
+      return showResult('Refused: the token is wrong.', 'bad');
+    }
+    setToken(value);
+    showResult('', 'good');
+  } catch {
+    showResult('No answer from this node.', 'bad');
+  }
 }
 
 function start() {
@@ -191,10 +269,11 @@ function start() {
   controls.querySelector('form')?.addEventListener('submit', (event) => {
     event.preventDefault();
     const form = event.currentTarget;
-    setToken(form.elements.token.value.trim());
+    tryToken(form.elements.token.value.trim());
     form.reset();
-    showResult('', true);
   });
+  byId('forget')?.addEventListener('click', () => setToken(''));
+  byId('filter').addEventListener('input', () => filter(document));
   document.addEventListener('click', ({ target }) => {
     const button = target.closest('button[data-state]');
     if (button) openDialog(button.dataset);

@@ -1,6 +1,6 @@
 //! The VIPs, and the tables of nodes and services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use maud::{Markup, html};
@@ -9,21 +9,19 @@ use super::controls::{move_button, state_buttons};
 use crate::admin::overrides::OverrideList;
 use crate::status::text::{bytes_text, reply_time_text, state_text, vip_state_text};
 use crate::status::{
-    AdminState, Backend, Member, MemberState, Problem, Service, Status, Verdict, Vip, VipState,
-    duration_text,
+    AdminState, Backend, Member, MemberState, Override, Problem, Service, Status, SubjectKind,
+    Verdict, Vip, VipState, duration_text,
 };
 
-/// With up to this many nodes, each node's verdict on a backend has a column of its own. In larger
-/// clusters all share one.
-const MAX_VIEW_COLUMNS: usize = 9;
-/// The page shows this many backends of a service. The others are folded away.
+/// The page shows this many backends of a service, and those that need attention. The others are
+/// folded away.
 const BACKENDS: usize = 12;
 
 pub(super) fn vips(status: &Status, overrides: &OverrideList, now: Timestamp) -> Markup {
     html! {
         section #vips aria-label="Virtual IPs" {
             @for vip in &status.vips {
-                article.vip.down[is_down(vip)] {
+                article.vip.down[is_down(vip)] id=(format!("vip-{}", vip.name)) {
                     h2 { (vip.name) " " span.address { (vip.addresses.join(" ")) } }
                     p.holder { strong { (vip.holder.as_deref().unwrap_or("no node")) } " holds it" }
                     p.more {
@@ -71,6 +69,44 @@ fn duration(since: Timestamp, now: Timestamp) -> Markup {
     html! { time datetime=(format!("{since:.0}")) title=(format!("since {since:.0}")) { (text) } }
 }
 
+/// One row for each override, the first ones open and the others folded away.
+pub(super) fn overrides(status: &Status) -> Markup {
+    let (first, others) = status
+        .overrides
+        .split_at(status.overrides.len().min(BACKENDS));
+    let table = |entries: &[Override]| {
+        html! {
+            div.wide tabindex="0" role="region" aria-label=(format!("Overrides from {}", entries[0].target)) {
+                table {
+                    thead {
+                        tr { @for title in ["Target", "Setting", "Until", "By", "Reason"] { th scope="col" { (title) } } }
+                    }
+                    tbody {
+                        @for entry in entries {
+                            tr {
+                                th scope="row" { (entry.target) }
+                                td { (entry.setting) }
+                                td data-label="Until" { (entry.until.map_or_else(|| "no end".into(), |until| format!("{until:.0}"))) }
+                                td data-label="By" { (entry.author.as_deref().unwrap_or("an operator")) " on " (entry.by) }
+                                td data-label="Reason" { (or_dash(entry.reason.as_deref().unwrap_or_default())) }
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    };
+    html! {
+        section #overrides aria-labelledby="overrides-title" hidden[first.is_empty()] {
+            h2 #overrides-title { "Overrides" }
+            @if !first.is_empty() { (table(first)) }
+            @if !others.is_empty() {
+                details #more-overrides { summary { (others.len()) " more" } (table(others)) }
+            }
+        }
+    }
+}
+
 /// One row for each node, with its priority for each VIP.
 pub(super) fn nodes(status: &Status) -> Markup {
     html! {
@@ -91,9 +127,9 @@ pub(super) fn nodes(status: &Status) -> Markup {
                     }
                     tbody {
                         @for member in &status.members {
-                            tr {
+                            tr id=(format!("member-{}", member.name)) {
                                 th scope="row" { (member.name) @if member.own { " " small { "(this node)" } } }
-                                td.action { (state_buttons("node", &member.name)) }
+                                td.action { (state_buttons("node", &member.name, None)) }
                                 td { (member_state(member)) }
                                 @for vip in &status.vips { (priority(vip, member)) }
                                 td data-label="Address" { (member.address) }
@@ -147,39 +183,54 @@ fn priority(vip: &Vip, member: &Member) -> Markup {
     }
 }
 
-/// A service with one row for each backend. Those that need attention come first.
+/// A service with one row for each backend. The rows keep the order of the configuration, so
+/// that a button stays where the operator has seen it.
 pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Markup {
-    let title = format!("service-{}", service.name);
+    let (id, title) = (
+        format!("service-{}", service.name),
+        format!("title-{}", service.name),
+    );
     let total = service.connections_total.map(|_| service.cluster_total());
     if !service.enabled {
         return html! {
-            section.service aria-labelledby=(title) {
+            section.service id=(id) aria-labelledby=(title) {
                 h2 id=(title) { (service.name) " " small { "not enabled" } }
             }
         };
     }
     let rejected = service.traffic.turned_away();
-    let mut backends: Vec<&Backend> = service.backends.iter().collect();
-    backends.sort_by_cached_key(|backend| {
+    let subjects: BTreeSet<_> = status.reports().map(|problem| &problem.subject).collect();
+    let is_folded = |position: usize, backend: &Backend| {
         let is_down = backend.health == Verdict::Down && !backend.has_other_role;
-        let is_well = !is_down && !is_silent(service, backend, status) && !backend.is_disputed();
-        (is_well, backend.admin == AdminState::Ready)
-    });
-    let (shown, folded) = backends.split_at(backends.len().min(BACKENDS));
-    let up = |backends: &[&Backend]| {
-        backends
-            .iter()
-            .filter(|backend| backend.health == Verdict::Up)
-            .count()
+        let needs_attention = is_down
+            || backend.is_disputed()
+            || backend.admin != AdminState::Ready
+            || backend
+                .endpoints
+                .iter()
+                .any(|one| one.admin != AdminState::Ready)
+            || subjects.contains(
+                &SubjectKind::Backend.named(&format!("{}/{}", service.name, backend.name)),
+            );
+        position >= BACKENDS && !needs_attention
     };
+    let rows: Vec<(&Backend, bool)> = (service.backends.iter().enumerate())
+        .map(|(position, backend)| (backend, is_folded(position, backend)))
+        .collect();
+    let folded = rows.iter().filter(|(_, is_folded)| *is_folded).count();
+    let up = service
+        .backends
+        .iter()
+        .filter(|backend| backend.health == Verdict::Up)
+        .count();
     html! {
-        section.service aria-labelledby=(title) {
+        section.service id=(id) aria-labelledby=(title) {
             div.title {
                 h2 id=(title) { (service.name) }
                 span.address { (service.listen_text()) }
                 @if let Some(outage) = service.outage { span.bad { (outage.text()) } }
-                p.load {
-                    b { (up(&backends)) " of " (backends.len()) } " backends up, connections on all nodes: " b { (service.cluster_connections()) } " open"
+                p.load id=(format!("load-{}", service.name)) {
+                    b { (up) " of " (rows.len()) } " backends up, connections on all nodes: " b { (service.cluster_connections()) } " open"
                     @if let Some(limit) = service.connections_limit { " (at most " (limit) " on a node)" }
                     @if let Some(total) = total {
                         // The page's script replaces this total by the rate of new connections.
@@ -187,16 +238,14 @@ pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Mar
                     }
                     @if rejected > 0 { ", " span.differs { (rejected) " rejected by this node" } }
                 }
-                svg.plot data-plot=(service.name) data-total=[total] data-live=""
+                svg.plot id=(format!("plot-{}", service.name)) data-plot=(service.name) data-total=[total] data-live=""
                     viewBox="0 0 120 24" preserveAspectRatio="none" role="img"
                     aria-label="New connections per second in the last two minutes" {}
             }
-            div.wide tabindex="0" role="region" aria-labelledby=(title) { (backend_table(service, shown, status, now)) }
-            @if !folded.is_empty() {
-                details id=(format!("more-{title}")) {
-                    summary { (folded.len()) " more backends, " (up(folded)) " of them up" }
-                    div.wide tabindex="0" { (backend_table(service, folded, status, now)) }
-                }
+            div.wide tabindex="0" role="region" aria-labelledby=(title) { (backend_table(service, &rows, status, now)) }
+            @if folded > 0 {
+                // The style sheet shows the folded rows while this is open.
+                details id=(format!("more-{id}")) { summary { (folded) " more backends" } }
             }
         }
     }
@@ -222,16 +271,20 @@ const OWN_COLUMNS: [&str; 5] = ["No reply", "Resets", "In", "Out", "First byte"]
 
 fn backend_table(
     service: &Service,
-    backends: &[&Backend],
+    rows: &[(&Backend, bool)],
     status: &Status,
     now: Timestamp,
 ) -> Markup {
-    // If all nodes agree on all backends, a column for each node would only push the traffic
-    // figures out of view.
-    let is_unanimous =
-        |backend: &&Backend| backend.views.values().all(|view| *view == backend.health);
-    let has_view_columns =
-        status.members.len() <= MAX_VIEW_COLUMNS && !backends.iter().all(is_unanimous);
+    let usable = service
+        .backends
+        .iter()
+        .filter(|backend| backend.usable)
+        .count();
+    let warning = format!(
+        "{} then has no usable backend left, so it serves no new clients.",
+        service.name
+    );
+    let warning_for = |backend: &Backend| (usable == 1 && backend.usable).then_some(&*warning);
     html! {
         table.backends {
             thead {
@@ -239,11 +292,7 @@ fn backend_table(
                     th.name scope="col" { "Backend" }
                     th.action scope="col" { "Actions" }
                     th.health scope="col" { "Health" }
-                    @if has_view_columns {
-                        @for node in &status.members { th scope="col" { small { "checked by" } br; (node.name) } }
-                    } @else {
-                        th scope="col" { small { "checked by" } br; "All nodes" }
-                    }
+                    th.views scope="col" { small { "checked by" } br; "All nodes" }
                     th scope="col" { "Admin" }
                     th scope="col" { "Weight" }
                     @for name in ["Open", "Total"] { th scope="col" { small { "all nodes" } br; (name) } }
@@ -253,16 +302,22 @@ fn backend_table(
                 }
             }
             tbody {
-                @for backend in backends {
-                    tr {
+                @for (backend, is_folded) in rows {
+                    @let name = format!("{}/{}", service.name, backend.name);
+                    tr.folded[*is_folded] id=(format!("backend-{name}")) {
                         th scope="row" {
                             (backend.name)
                             div.address { (backend.address_text()) }
                             @for endpoint in &backend.endpoints {
-                                div.address { (endpoint.address) " " (health(endpoint.health)) }
+                                div.address {
+                                    (endpoint.address) " "
+                                    @if endpoint.is_removed { span.off { "removed" } } @else { (health(endpoint.health)) }
+                                    @if endpoint.admin != AdminState::Ready { " " (admin_state(endpoint.admin)) }
+                                    ", " (endpoint.cluster_connections()) " open"
+                                }
                             }
                         }
-                        td.action { (state_buttons("backend", &format!("{}/{}", service.name, backend.name))) }
+                        td.action { (state_buttons("backend", &name, warning_for(backend))) }
                         td.health {
                             @if backend.has_other_role { span.off { "other role" } } @else { (health(backend.health)) }
                             @if let Some(since) = backend.down_since { " for " (duration(since, now)) }
@@ -271,11 +326,7 @@ fn backend_table(
                             @if !backend.lost_on.is_empty() { " " span.differs { "lost on " (backend.lost_on.iter().cloned().collect::<Vec<_>>().join(", ")) } }
                             @if let Some(reason) = &backend.reason { " " small { (reason) } }
                         }
-                        @if has_view_columns {
-                            @for node in &status.members { (view(backend, &node.name)) }
-                        } @else {
-                            td data-label="Nodes" { (view_counts(backend)) }
-                        }
+                        td.views data-label="Nodes" { (view_counts(backend)) }
                         td data-label="Admin" { (admin_state(backend.admin)) }
                         td data-label="Weight" { (backend.weight) }
                         td data-label="Open" { (backend.connections_text()) }
@@ -318,16 +369,6 @@ fn health(health: Verdict) -> Markup {
 /// Whether one node's verdict on a backend differs from that of the majority.
 fn differs(view: Verdict, backend: &Backend) -> bool {
     view != Verdict::Unknown && view != backend.agreed
-}
-
-/// The table cell with one node's verdict on a backend.
-fn view(backend: &Backend, node: &str) -> Markup {
-    html! {
-        @match backend.views.get(node) {
-            Some(view) => td.odd[differs(*view, backend)] data-label=(node) { (health(*view)) },
-            None => td data-label=(node) { "–" },
-        }
-    }
 }
 
 /// How many nodes see a backend as up and as down, with the names of those that differ from the

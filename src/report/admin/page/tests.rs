@@ -26,6 +26,7 @@ fn render_with(status: &Status, overrides: &OverrideList, events: &[Line]) -> St
         status,
         overrides,
         has_token: true,
+        is_operator: false,
         events,
         last_event: 7,
         now,
@@ -97,10 +98,10 @@ fn only_the_vip_of_a_service_that_is_down_looks_so_and_the_cause_comes_first() {
     );
     let page = render(&status);
     let (_, vips) = page
-        .split_once(r#"<article class="vip down"><h2>vi_1"#)
+        .split_once(r#"<article class="vip down" id="vip-vi_1">"#)
         .expect("it is down");
     let (first, second) = vips
-        .split_once(r#"<article class="vip"><h2>vi_2"#)
+        .split_once(r#"<article class="vip" id="vip-vi_2">"#)
         .expect("it is up");
     assert!(first.contains("<strong>myweb</strong> is down: there is no usable backend"));
     assert!(!second.contains(r#"class="outage""#));
@@ -126,7 +127,7 @@ fn a_service_that_is_not_enabled_has_no_table() {
 }
 
 #[test]
-fn a_failed_backend_comes_first_with_its_time_and_a_long_list_is_folded() {
+fn backends_keep_their_order_and_only_those_that_need_no_attention_are_folded() {
     let mut status = status();
     let backend = |n: usize| Backend {
         name: format!("web{n}"),
@@ -135,18 +136,76 @@ fn a_failed_backend_comes_first_with_its_time_and_a_long_list_is_folded() {
     let mut backends: Vec<Backend> = (0..50).map(backend).collect();
     (backends[40].health, backends[40].down_since) = (Verdict::Down, Some(status.vips[0].since));
     status.services[0].backends = backends;
-    let page = render(&status);
-    let (shown, folded) = page
-        .split_once("<summary>38 more backends, 38 of them up")
-        .expect("a folded list");
-    let (before, _) = shown
-        .split_once(">web0<")
-        .expect("the first backend of the file");
-    assert!(
-        before.contains(">web40<") && before.contains("down</span> for <time"),
-        "{shown}"
+    report(
+        &mut status,
+        [Problem::BackendRefuses {
+            backend: crate::status::BackendName {
+                service: "myweb".into(),
+                backend: "web45".into(),
+            },
+            only_at: None,
+            is_silent: false,
+        }],
     );
-    assert!(folded.contains(">web49<"), "{folded}");
+    let page = render(&status);
+    let rows = (0..50).map(|n| {
+        let class = if n < 12 || n == 40 || n == 45 {
+            ""
+        } else {
+            "folded"
+        };
+        page.find(&format!(
+            r#"<tr class="{class}" id="backend-myweb/web{n}">"#
+        ))
+        .expect(&page)
+    });
+    assert!(rows.is_sorted());
+    assert!(page.contains("<summary>36 more backends") && page.contains("down</span> for <time"));
+}
+
+#[test]
+fn only_the_last_usable_backend_has_a_warning() {
+    let mut status = status();
+    let first = Backend {
+        usable: true,
+        ..status.services[0].backends[0].clone()
+    };
+    for (is_other_usable, expected) in [(true, 0), (false, 2)] {
+        let other = Backend {
+            name: "web2".into(),
+            usable: is_other_usable,
+            ..first.clone()
+        };
+        status.services[0].backends = vec![first.clone(), other];
+        let page = render(&status);
+        let (own, other) = page.split_once("backend-myweb/web2").unwrap();
+        assert_eq!(
+            [own, other].map(|row| row.matches("data-warning").count()),
+            [expected, 0]
+        );
+    }
+}
+
+#[test]
+fn a_drained_node_that_keeps_its_vip_is_pending() {
+    let mut status = status();
+    let drain = OverrideEntry {
+        target: OverrideTarget::Node { node: "ha1".into() },
+        setting: OverrideSetting::State(crate::status::AdminState::Drain),
+        since: status.vips[0].since,
+        expires: None,
+        by: "ha2".into(),
+        author: None,
+        reason: None,
+    };
+    let overrides = OverrideList {
+        entries: vec![drain],
+    };
+    let line = r#"id="pending-node-ha1"><strong>ha1</strong> has not given up"#;
+    assert!(render_with(&status, &overrides, &[]).contains(line));
+    status.vips[0].holder = Some("ha2".into());
+    status.vips[0].candidates[0].eligible = false;
+    assert!(!render_with(&status, &overrides, &[]).contains("pending-node"));
 }
 
 #[test]
@@ -183,7 +242,7 @@ fn a_health_view_that_differs_from_the_cluster_is_marked() {
         .insert("ha2".into(), Verdict::Down);
     let page = render(&status);
     assert!(
-        page.contains("<td class=\"odd\" data-label=\"ha2\"><span class=\"bad\">down</span></td>"),
+        page.contains("1 down: <span class=\"differs\">ha2</span>"),
         "{page}"
     );
     assert!(!page.contains("cluster: up"), "{page}");
@@ -192,6 +251,24 @@ fn a_health_view_that_differs_from_the_cluster_is_marked() {
     assert!(!page.contains("lost on"), "{page}");
     status.services[0].backends[0].lost_on.insert("ha2".into());
     assert!(render(&status).contains("lost on ha2"));
+}
+
+#[test]
+fn each_override_has_its_author_and_its_reason_as_text() {
+    let mut status = status();
+    let entry = |number| crate::status::Override {
+        target: format!("myweb/web{number}"),
+        setting: "maint".into(),
+        until: None,
+        by: "ha1".into(),
+        author: Some("<i>alice".into()),
+        reason: Some("<b>restore".into()),
+    };
+    status.overrides = (0..20).map(entry).collect();
+    let page = render(&status);
+    for text in ["&lt;i&gt;alice on ha1", "&lt;b&gt;restore"] {
+        assert_eq!(page.matches(text).count(), 20, "{page}");
+    }
 }
 
 #[test]
@@ -287,6 +364,8 @@ fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
         since: status.vips[0].since,
         expires: "2026-11-22T11:00:00Z".parse().ok(),
         by: "ha1".into(),
+        author: None,
+        reason: None,
     };
     let page = render_with(
         &status,

@@ -325,9 +325,10 @@ fn scrape_targets_have_the_format_of_prometheus_sorted_by_name() {
 fn the_status_is_the_same_over_tcp_and_the_socket() {
     let server = Server::start("status");
     let (over_socket, status) =
-        fetch_status(&ServerAddress::Socket(server.socket.clone())).expect("a status");
+        fetch_status(&ServerAddress::Socket(server.socket.clone()).into()).expect("a status");
     let (over_tcp, _) =
-        fetch_status(&ServerAddress::Tcp("127.0.0.1".to_owned(), server.port)).expect("a status");
+        fetch_status(&ServerAddress::Tcp("127.0.0.1".to_owned(), server.port).into())
+            .expect("a status");
     assert_eq!(over_socket, over_tcp);
     assert_eq!(status.vips[0].holder.as_deref(), Some("ha1"));
 }
@@ -551,5 +552,5 @@ fn a_new_connection_replaces_the_idlest_one_when_there_are_too_many() {
     assert!(server.get("/metrics").starts_with("HTTP/1.1 200 OK\r\n"));
     wait_until_closed(&crowd[0]);
     // The Unix socket still works, because each listener has its own limit.
-    assert!(fetch_status(&ServerAddress::Socket(server.socket.clone())).is_ok());
+    assert!(fetch_status(&ServerAddress::Socket(server.socket.clone()).into()).is_ok());
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -19,6 +19,16 @@ const CAPACITY: usize = 1024;
 pub(super) const BURST: u64 = 50;
 /// A storm that doesn't end is reported after this many refills.
 const LONGEST_STORM: u32 = 10;
+
+/// What each start reports. The timeline has only `node.ready` for all of them, and the log has each.
+const ROUTINE_AT_START: [&str; 6] = [
+    "backend.resolved",
+    "backend.up",
+    "check.up",
+    "fence.up",
+    "forwarding.up",
+    "vip.candidate",
+];
 
 type Buckets = BTreeMap<&'static str, Bucket>;
 
@@ -40,6 +50,8 @@ struct Storm {
 pub(super) struct EventSender {
     queue: mpsc::Sender<Record>,
     buckets: Arc<Buckets>,
+    /// The node has started, and has not been ready yet.
+    is_starting: AtomicBool,
     /// Counts the events that had a token and did not fit into the queue.
     pub(super) dropped: Arc<AtomicU64>,
 }
@@ -60,6 +72,7 @@ pub(super) fn event_queue() -> (EventSender, Events) {
     let sender = EventSender {
         queue: sender,
         buckets: Arc::clone(&buckets),
+        is_starting: AtomicBool::new(false),
         dropped: Arc::default(),
     };
     let events = Events {
@@ -76,6 +89,16 @@ impl EventSender {
         let Text::Event(name) = &record.text else {
             return;
         };
+        if matches!(name.as_str(), "node.started" | "node.ready") {
+            self.is_starting.store(name == "node.started", Relaxed);
+        }
+        let is_recovery = record.fields.get("from").is_some_and(|from| from == "down");
+        if self.is_starting.load(Relaxed)
+            && ROUTINE_AT_START.contains(&name.as_str())
+            && !is_recovery
+        {
+            return;
+        }
         if let Some(bucket) = self.buckets.get(name.as_str()) {
             let take = |used| (used < BURST).then_some(used + 1);
             let taken = bucket.used_tokens.fetch_update(Relaxed, Relaxed, take);

@@ -57,6 +57,20 @@ impl Queue {
         }
     }
 
+    /// Like [`push`](Self::push), for lines that come at a high rate. They leave half of the queue to
+    /// the others.
+    pub(super) fn push_frequent(&self, line: Vec<u8>) {
+        if self.counts.waiting.load(Ordering::Relaxed) < QUEUE_LINES as u64 / 2 {
+            self.push(line);
+        } else {
+            self.count_dropped(1);
+        }
+    }
+
+    pub(super) fn count_dropped(&self, lines: u64) {
+        self.counts.dropped.fetch_add(lines, Ordering::Relaxed);
+    }
+
     pub(super) fn dropped(&self) -> u64 {
         self.counts.dropped.load(Ordering::Relaxed)
     }
@@ -72,5 +86,29 @@ impl Drop for Flush {
         while self.0.waiting.load(Ordering::Acquire) > 0 && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frequent_lines_leave_room_for_an_event_and_are_counted_when_dropped() {
+        let (lines, written) = sync_channel(QUEUE_LINES);
+        let queue = Queue {
+            lines,
+            counts: Arc::default(),
+        };
+        for _ in 0..2 * QUEUE_LINES {
+            queue.push_frequent(b"connection".into());
+        }
+        queue.push(b"event".into());
+        let written: Vec<_> = written.try_iter().collect();
+        assert_eq!(written.last().unwrap(), b"event");
+        assert_eq!(
+            queue.dropped() as usize + written.len(),
+            2 * QUEUE_LINES + 1
+        );
     }
 }

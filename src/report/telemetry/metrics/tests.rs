@@ -277,6 +277,7 @@ fn every_documented_family_is_there_with_its_type() {
         ("chinthe_vip_priority", "gauge"),
         ("chinthe_vip_transitions_total", "counter"),
         ("chinthe_vip_conflicts_total", "counter"),
+        ("chinthe_vip_connections_cut_total", "counter"),
         ("chinthe_vip_announcements_total", "counter"),
         ("chinthe_vip_announcement_errors_total", "counter"),
         ("chinthe_vip_address_removals_total", "counter"),
@@ -287,6 +288,7 @@ fn every_documented_family_is_there_with_its_type() {
         ("chinthe_backend_connections_closed_total", "counter"),
         ("chinthe_backend_first_byte_seconds", "histogram"),
         ("chinthe_service_first_byte_seconds", "histogram"),
+        ("chinthe_service_limit_near", "gauge"),
         ("chinthe_backend_admin_state", "gauge"),
         ("chinthe_backend_views", "gauge"),
         ("chinthe_backend_lost", "gauge"),
@@ -424,7 +426,7 @@ fn every_series_exists_from_the_start_at_zero() {
         ("chinthe_backend_disagreement", 2),
         ("chinthe_backend_connect_failures_total", 2 * 7),
         ("chinthe_backend_bytes_total", 2 * 2),
-        ("chinthe_service_connections_rejected_total", 6),
+        ("chinthe_service_connections_rejected_total", 7),
         (
             "chinthe_service_connect_duration_seconds_bucket",
             chinthe_proxy::CONNECT_DURATION_BOUNDS.len() + 1,
@@ -590,6 +592,38 @@ fn what_the_driver_reports_is_counted() {
     );
     is(r#"chinthe_driver_lateness_seconds_bucket{le="0.015"}"#, 0.0);
     is(r#"chinthe_driver_lateness_seconds_bucket{le="0.05"}"#, 1.0);
+}
+
+#[test]
+fn an_observation_at_a_bound_counts_in_that_bucket_and_one_above_all_bounds_in_none() {
+    let metrics = metrics();
+    for seconds in [0.01, 11.0] {
+        metrics
+            .counters
+            .gossip_convergence
+            .with([])
+            .observe(seconds);
+    }
+    let scrape = scrape(&metrics, &status());
+    let bucket = |le| {
+        scrape.value(&format!(
+            "chinthe_gossip_convergence_seconds_bucket{{le=\"{le}\"}}"
+        )) as u64
+    };
+    assert_eq!(["0.005", "0.01", "10.0", "+Inf"].map(bucket), [0, 1, 1, 2]);
+}
+
+#[test]
+fn a_reload_removes_the_counted_series_of_a_removed_vip() {
+    let before = metrics();
+    for vip in ["vi_1", "vi_2"] {
+        before.counters.vip_address_removals.with([vip]).inc();
+    }
+    let after = before.with_config(&config(&CONFIG.replace("vi_1", "vi_3")), "07");
+    assert_eq!(
+        scrape(&after, &status()).of("chinthe_vip_address_removals_total"),
+        ["vi_2", "vi_3"].map(|vip| format!("chinthe_vip_address_removals_total{{vip=\"{vip}\"}}"))
+    );
 }
 
 #[test]
@@ -953,13 +987,10 @@ fn metrics_for_dashboards_of_haproxy_and_keepalived_are_an_option() {
     status.vips[1].state = VipState::Active;
     let service = &mut status.services[0];
     service.connections_total = Some(7);
-    service.traffic.retries = 2;
+    service.traffic.rejected[chinthe_proxy::Rejection::NoBackend as usize] = 2;
     service.backends[0].usable = true;
     service.backends[0].weight = 3;
-    service.backends[0]
-        .traffic
-        .get_or_insert_default()
-        .connect_failures[chinthe_proxy::ConnectFailure::Refused as usize] = 2;
+    service.backends[1].health = Verdict::Down;
     let scrape = scrape(&metrics, &status);
     let is = |series: &str, value: f64| assert_eq!(scrape.value(series), value, "{series}");
     is(r#"haproxy_frontend_sessions_total{proxy="myweb"}"#, 7.0);
@@ -982,10 +1013,6 @@ fn metrics_for_dashboards_of_haproxy_and_keepalived_are_an_option() {
     is(
         r#"haproxy_server_check_failures_total{proxy="myweb",server="web1"}"#,
         1.0,
-    );
-    is(
-        r#"haproxy_backend_redispatch_warnings_total{proxy="myweb"}"#,
-        2.0,
     );
     is(r#"haproxy_backend_weight{proxy="myweb"}"#, 3.0);
     let vip =
@@ -1017,7 +1044,7 @@ fn metrics_for_dashboards_of_haproxy_and_keepalived_are_an_option() {
             families(&scrape, "haproxy_"),
             families(&scrape, "keepalived_")
         ),
-        (65, 9)
+        (53, 9)
     );
     let plain = self::scrape(&self::metrics(), &status);
     assert_eq!(

@@ -175,7 +175,7 @@ pub(super) fn of_gossip(lab: &Lab, world: &World) -> Result<Facts, Box<dyn Error
             let counts = match key.split_once('/') {
                 Some((_, slot)) if slot.parse::<u8>().is_err() => true,
                 Some(("work", _)) => false,
-                Some(("adm", _)) => !value.contains(r#""writer":0}"#),
+                Some(("adm" | "ov", _)) => !value.is_empty() && !value.contains(r#""writer":0}"#),
                 Some(("off", _)) => value.contains(r#""is_forgotten":false,"has_stopped":false"#),
                 _ => !value.is_empty() && !value.contains("node_late"),
             };

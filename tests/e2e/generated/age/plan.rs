@@ -136,13 +136,14 @@ impl Plan {
         self.steps.push(Step::Command(machine, words));
     }
 
-    fn reload(&mut self) {
+    fn reload(&mut self, options: &str) {
         self.steps.push(Step::Write(self.last.clone()));
         if self.random.below(4) > 0 {
-            return self.run_anywhere("reload --cluster".into());
+            return self.run_anywhere(format!("reload --cluster{options}"));
         }
         for machine in self.last.nodes.keys() {
-            self.steps.push(Step::Command(*machine, "reload".into()));
+            self.steps
+                .push(Step::Command(*machine, format!("reload{options}")));
         }
     }
 
@@ -161,7 +162,7 @@ impl Plan {
         // A new node at the old address needs no step of the operator.
         if machine != old_machine && old_machine == self.last.seed {
             self.last.seed = machine;
-            self.reload();
+            self.reload("");
         } else if machine != old_machine && !is_clean {
             self.run_anywhere(format!("forget n{old_number}"));
         }
@@ -181,7 +182,7 @@ impl Plan {
                 self.last.vips[at], self.last.nodes[&OLDEST]
             ));
             self.last.vips[at] += 2;
-            return self.reload();
+            return self.reload("");
         }
         let state = self.random.pick(&["drain", "maint"]);
         self.run_anywhere(format!("{state} s{service}/{old}"));
@@ -193,6 +194,7 @@ impl Plan {
                 .filter(|name| ![old, kept].contains(name));
             self.last.services[at].1[0] = unused.next().unwrap_or_default();
         }
-        self.reload();
+        // The server keeps its address, and loses its override.
+        self.reload(" --force");
     }
 }

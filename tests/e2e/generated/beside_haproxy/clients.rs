@@ -12,7 +12,7 @@ use super::ledger::{Ledger, REPLY_BYTES};
 use super::plan::{Family, Host};
 use super::record::{Client, Fate, Reply, Visit};
 
-/// How long a client waits for its first reply.
+/// How long a client usually waits for its first reply.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The time between two requests on a pool's connection that is not idle.
@@ -155,7 +155,7 @@ pub(super) async fn open(
         let reply = request(&mut stream, ledger).await?;
         io::Result::Ok((reply, stream))
     };
-    let (fate, served) = match timeout(TIMEOUT, exchange).await {
+    let (fate, served) = match timeout(client.patience, exchange).await {
         Ok(Ok(served)) => (Fate::Works, Some(served)),
         Ok(Err(_)) => (Fate::Closed, None),
         Err(_) => (Fate::Hangs, None),

@@ -12,8 +12,9 @@ struct Exception {
     applies: fn(&Plan, Phase) -> bool,
 }
 
-/// Each name is the situation of a row of "Differences from HAProxy" in the guide. In the other
-/// rows chinthe is only better, or no plan has the situation: `migration::same_traffic` tests those.
+/// Each name is the situation of a row of "Differences from HAProxy", in the guide or in
+/// `src/tools/import/README.md`. In the other rows chinthe is only better, or no plan has the
+/// situation: `migration::same_traffic` tests those.
 const INTENDED: &[Exception] = &[
     Exception {
         name: "one backend refuses",
@@ -55,13 +56,6 @@ const INTENDED: &[Exception] = &[
         name: "a server with a higher weight than others has been full",
         properties: &[Property::Shares],
         applies: |plan, phase| makes_up_for_missed_turns(plan) && phase != Phase::FirstSurvey,
-    },
-    Exception {
-        name: "an upgrade while a `maxconn` is reached",
-        properties: &[Property::Limit, Property::Order, Property::Shares],
-        applies: |plan, phase| {
-            plan.upgrades && plan.has_low_limit() && (Phase::Pool..=Phase::Settled).contains(&phase)
-        },
     },
     Exception {
         name: "a reload while a `maxconn` is reached",
@@ -211,10 +205,17 @@ pub(super) fn find(
 }
 
 pub(super) fn assert_that_the_guide_has_them() {
-    let guide = include_str!("../../../../config/guide/migration.md");
-    let (_, table) = guide
-        .split_once("## Differences from HAProxy")
-        .expect("the guide has this heading");
+    let pages = [
+        include_str!("../../../../config/guide/migration.md"),
+        include_str!("../../../../src/tools/import/README.md"),
+    ];
+    let tables = pages.map(|page| {
+        let (_, table) = page
+            .split_once("## Differences from HAProxy")
+            .expect("the page has this heading");
+        table
+    });
+    let table = tables.concat();
     let reported = REPORTED.iter().map(|(_, exception)| exception);
     for Exception { name, .. } in INTENDED.iter().chain(reported) {
         assert!(

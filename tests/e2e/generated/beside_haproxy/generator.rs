@@ -38,6 +38,8 @@ enum Purpose {
     LostSessions,
     /// One of several servers is much smaller than the others.
     Unequal,
+    /// The only server pauses for many seconds, as in a live migration.
+    LongPause,
 }
 
 /// The plan of each section.
@@ -57,6 +59,12 @@ pub(super) fn generate(seed: u64) -> Vec<Plan> {
         LostSessions,
         Unequal,
     ]);
+    // These plans take long, so they are rare. Their own stream of numbers changes no other plan.
+    let purpose = if Random::new(!seed).below(20) == 0 {
+        Purpose::LongPause
+    } else {
+        purpose
+    };
     let event = choose_event(random, purpose);
     let balance = choose_balance(random, purpose);
     let layout = choose_layout(random, purpose);
@@ -123,7 +131,7 @@ fn choose_section(
     }
     if !matches!(
         purpose,
-        Purpose::Failover | Purpose::Switchover | Purpose::LostSessions
+        Purpose::Failover | Purpose::Switchover | Purpose::LostSessions | Purpose::LongPause
     ) {
         plan.retries = random.pick(&[None, None, Some(0), Some(1), Some(5)]);
         plan.redispatches = random.per_mille(700);
@@ -148,6 +156,12 @@ fn choose_section(
         (Purpose::LostSessions, _) => {
             plan.servers[0].interval = SLOW_CHECK;
             plan.timeouts.connect = Duration::from_millis(random.pick(&[300, 500, 800]));
+        }
+        (Purpose::LongPause, _) => {
+            // With the default interval, the server is marked as down after the last client has come.
+            plan.servers[0].interval = random.pick(&[Duration::from_secs(2), SLOW_CHECK]);
+            plan.timeouts.connect = Duration::from_secs(random.pick(&[2, 5, 5]));
+            plan.timeouts.idle = Duration::from_secs(60);
         }
         (Purpose::Unequal, _) => {
             let small = random.below(plan.servers.len());
@@ -231,6 +245,7 @@ fn choose_event(random: &mut Random, purpose: Purpose) -> Event {
         Purpose::Roles => random.pick(&[Event::FailsCheck, Event::PassesCheck]),
         Purpose::LostSessions => Event::Dies,
         Purpose::Switchover => Event::FailsCheck,
+        Purpose::LongPause => Event::PausesFor(Duration::from_secs(3 + random.below(18) as u64)),
         Purpose::Sessions if random.per_mille(200) => {
             random.pick(&[Event::Pauses, Event::LosesPacket])
         }
@@ -270,7 +285,9 @@ fn choose_limit(
     let (low_per_mille, high_per_mille) = match purpose {
         Purpose::Any | Purpose::Sessions => (per_mille, 400),
         Purpose::Failover | Purpose::Roles => (per_mille / 2, 800),
-        Purpose::Switchover | Purpose::LostSessions | Purpose::Unequal => (0, 800),
+        Purpose::Switchover | Purpose::LostSessions | Purpose::Unequal | Purpose::LongPause => {
+            (0, 800)
+        }
     };
     if random.per_mille(low_per_mille) {
         return Some(random.pick(low));
@@ -330,6 +347,7 @@ fn choose_servers(
     let (regular, mut backups) = random.pick(match purpose {
         Purpose::Any => &[(1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (3, 0), (4, 0)],
         Purpose::Unequal => &[(3, 0), (4, 0)],
+        Purpose::LongPause => &[(1, 0)],
         Purpose::Sessions | Purpose::LostSessions => &[(2, 0), (2, 1), (3, 0), (4, 0)],
         Purpose::Failover | Purpose::Switchover => &[(1, 1), (1, 2)],
         Purpose::Roles => &[(1, 0), (1, 1), (1, 1), (1, 1), (2, 0), (3, 1)],
@@ -367,7 +385,7 @@ fn choose_servers(
     }
     let repeats_host = match purpose {
         Purpose::Roles => 800,
-        Purpose::Switchover | Purpose::LostSessions | Purpose::Unequal => 0,
+        Purpose::Switchover | Purpose::LostSessions | Purpose::Unequal | Purpose::LongPause => 0,
         _ => 100,
     };
     if random.per_mille(repeats_host) {

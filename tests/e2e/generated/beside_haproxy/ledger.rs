@@ -13,7 +13,7 @@ use crate::support::cluster::sum;
 /// The length of a server's reply. A request has one byte.
 pub(super) const REPLY_BYTES: usize = 4;
 
-/// The time in which the counters have to be right. Old daemons report their bytes with a delay.
+/// The time in which the counters have to be right.
 const COUNTING_TIME: Duration = Duration::from_secs(2);
 
 /// Clones share their totals.

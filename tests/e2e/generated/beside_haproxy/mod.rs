@@ -38,8 +38,9 @@ pub(super) const GENERATOR: Generator = Generator {
     // 11: sticky clients lose a rarely checked server. 37: a primary fails. 43: one server twice.
     // 49: clients wait through an upgrade and a switchover. 101: a restart between two checks.
     // 107: a name, and a reload near a limit.
+    // 27: the only server pauses for 14 s, and is marked as down meanwhile.
     // 164: one of four servers is full. 393: sticky clients of two sections, and a lost packet.
-    fixed_seeds: &[11, 37, 43, 49, 101, 107, 164, 393],
+    fixed_seeds: &[11, 27, 37, 43, 49, 101, 107, 164, 393],
     body: no_client_is_worse_off_than_with_haproxy,
 };
 

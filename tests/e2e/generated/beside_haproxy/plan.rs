@@ -49,6 +49,8 @@ pub(super) enum Event {
     Dies,
     /// The server's machine answers again before a second health check can fail.
     Pauses,
+    /// The only server's machine answers nothing for this time. Its clients are patient.
+    PausesFor(Duration),
     /// The SYN of one connection to the server is lost.
     LosesPacket,
     /// The server's program starts for the first time.
@@ -320,6 +322,14 @@ impl Event {
             || matches!(self, Self::Reload(Change::Weight | Change::AddsServer))
     }
 
+    /// How much longer than usual the clients wait for their first reply.
+    pub(super) fn extra_patience(self) -> Duration {
+        match self {
+            Self::PausesFor(pause) => pause,
+            _ => Duration::ZERO,
+        }
+    }
+
     pub(super) fn is_only_for_check(self) -> bool {
         matches!(self, Self::FailsCheck | Self::PassesCheck)
     }
@@ -328,7 +338,12 @@ impl Event {
     pub(super) fn disturbs_connects(self) -> bool {
         matches!(
             self,
-            Self::Refuses | Self::Restarts | Self::Dies | Self::Pauses | Self::LosesPacket
+            Self::Refuses
+                | Self::Restarts
+                | Self::Dies
+                | Self::Pauses
+                | Self::PausesFor(_)
+                | Self::LosesPacket
         )
     }
 }

@@ -43,6 +43,8 @@ pub(super) struct Client {
     pub(super) port: u16,
     /// Whether `source` is only in a PROXY header.
     pub(super) sends_header: bool,
+    /// How long it waits for its first reply.
+    pub(super) patience: Duration,
 }
 
 /// One connection of a client.

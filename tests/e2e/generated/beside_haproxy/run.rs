@@ -128,6 +128,7 @@ pub(super) fn perform(
         Event::Dies => affected.send(State::Silent)?,
         Event::Restarts => interrupt(State::Closed, RESTART)?,
         Event::Pauses => interrupt(State::Silent, PAUSE)?,
+        Event::PausesFor(pause) => interrupt(State::Silent, pause)?,
         Event::LosesPacket => proxies.lose_packet()?,
         Event::Drain => proxies.drain()?,
         Event::Reload(_) => proxies.reload(haproxy_master)?,
@@ -143,9 +144,13 @@ pub(super) fn perform(
     visits.extend(scheduled);
 
     // Without a verdict, haproxy's survey would end at the first clients of the lost server.
-    if sections.iter().all(Plan::gets_verdict)
-        || !matches!(plan.event, Event::Refuses | Event::Dies)
-    {
+    // After a long pause, the moment of the next health check would decide.
+    let has_last_survey = match plan.event {
+        Event::Refuses | Event::Dies => sections.iter().all(Plan::gets_verdict),
+        Event::PausesFor(_) => !sections.iter().any(Plan::gets_verdict),
+        _ => true,
+    };
+    if has_last_survey {
         visits.extend(pair_up(survey(Phase::LastSurvey)?));
     }
     if visits.iter().all(|both| both.haproxy.reply.is_none()) {
@@ -258,6 +263,7 @@ fn client_at(sections: &[Plan], phase: Phase, source: Ipv4Addr, port: u16) -> Cl
         source,
         port,
         sends_header: section_at(sections, port).accepts_proxy,
+        patience: clients::TIMEOUT + sections[0].event.extra_patience(),
     }
 }
 

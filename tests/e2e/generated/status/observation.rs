@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::fs::{self, Permissions};
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::thread;
 use std::time::Instant;
 
@@ -213,6 +215,8 @@ fn run_doctors_on(
     let mut doctors = Vec::new();
     for &name in nodes {
         let node = cluster.lab.node(name)?;
+        // `doctor` rightly reports a public file whose UDP check sends data.
+        fs::set_permissions(node.config(), Permissions::from_mode(0o600))?;
         let mut doctor = node.command();
         doctor
             .args(["doctor", "--json", "--node", name, "--config"])

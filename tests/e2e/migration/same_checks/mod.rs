@@ -120,6 +120,8 @@ impl Cluster<Checks> {
             .args([
                 "-addext",
                 "basicConstraints=critical,CA:FALSE",
+                "-addext",
+                "subjectAltName=DNS:a.example",
                 "-keyout",
                 "-",
             ])

@@ -141,6 +141,16 @@ pub(super) fn nginx_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
             Up,
         ),
         (
+            "option httpchk | server check check-ssl ca-file PEM verifyhost a.example crt PEM",
+            8444,
+            Up,
+        ),
+        (
+            "option httpchk | server check check-ssl ca-file PEM verifyhost b.example crt PEM",
+            8444,
+            Down,
+        ),
+        (
             "option httpchk | server check check-ssl verify none",
             8444,
             Down,

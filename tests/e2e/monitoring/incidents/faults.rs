@@ -132,7 +132,9 @@ pub(super) fn answer_503(it: &mut Recording<'_>) -> Outcome {
 
 /// A kernel whose accept queue is full drops SYNs, and their senders repeat them after a second.
 pub(super) fn accept_slowly(it: &mut Recording<'_>) -> Outcome {
-    let some_syns = "tcp dport 81 tcp flags syn numgen inc mod 7 0";
+    // With the checks of all nodes in the count, each seventh SYN can be a client's, and then most
+    // of their connects do fail.
+    let some_syns = "ip saddr 192.168.56.21 tcp dport 81 tcp flags syn numgen inc mod 7 0";
     drop_packets(it.cluster.lab.machine("web2")?, "input", some_syns)?;
     it.cluster.set_app2(Behaviour::Slow);
     it.await_count("chinthe_service_connect_retries_total{service=\"app\"}")
@@ -359,7 +361,9 @@ pub(super) fn split(it: &mut Recording<'_>) -> Outcome {
     it.cluster
         .await_metric("chinthe_vip_active{vip=\"vi_2\"}", 1.0)?;
     await_problem(lab, "ha1", "member_lost", &["`ha2` is unreachable"])?;
-    await_problem(lab, "ha2", "member_lost", &["`ha1` is unreachable"])
+    await_problem(lab, "ha2", "member_lost", &["`ha1` is unreachable"])?;
+    it.await_problem(&["ha1"], "backend_down", "app/app1")?;
+    it.await_problem(&["ha2", "ha3"], "backend_down", "app/app2")
 }
 
 /// The link of the holder fails for a moment, three times.

@@ -69,6 +69,8 @@ impl<'a> Recording<'a> {
         recording.set_hosts("192.168.56.11 spare.test\n")?;
         for node in lab.nodes() {
             fs::write(node.config(), config)?;
+            // Each incident begins without the overrides and events of the earlier ones.
+            fs::remove_dir_all(node.machine().state_directory())?;
             node.machine().boot()?;
             let mut mount = node.machine().command("mount");
             mount

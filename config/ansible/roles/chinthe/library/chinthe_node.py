@@ -65,6 +65,7 @@ def main():
     )
     module.exit_json(
         changed=False,
+        has_file=os.path.exists(FILE),
         has_text=module.sha256(FILE) == module.params["text_sha256"],
         # `secret.new` is left from a change that was interrupted.
         has_secret=read(SECRET).strip() == module.params["secret"] and not os.path.exists(SECRET + ".new"),

@@ -59,22 +59,21 @@
   when: not chinthe_before.is_running
 
 # While this copy exists, a reload is due. So the next run completes a run that was interrupted.
+# A hard link has the owner and the mode of the file.
 - name: Keep the file that the node uses
-  ansible.builtin.copy:
-    src: /etc/chinthe/chinthe.toml
-    dest: /etc/chinthe/chinthe.toml.previous
-    remote_src: true
-    force: false
-    mode: "644"
-  diff: false
+  ansible.builtin.command:
+    cmd: ln /etc/chinthe/chinthe.toml /etc/chinthe/chinthe.toml.previous
+    creates: /etc/chinthe/chinthe.toml.previous
   when: chinthe_before.is_running and not chinthe_before.has_text
 
+# The file can have passwords. An existing one keeps its group and its mode.
 - name: Write the file
   ansible.builtin.copy:
     content: "{{ chinthe_text }}"
     dest: /etc/chinthe/chinthe.toml
     owner: root
-    mode: "644"
+    group: "{{ omit if chinthe_before.has_file else 'chinthe' }}"
+    mode: "{{ omit if chinthe_before.has_file else '640' }}"
 
 # One at a time, because `doctor` uses the ports of the cluster. Backends may start later: those of Kubernetes need the VIP first.
 - name: Check the host before the start

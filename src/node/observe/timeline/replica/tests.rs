@@ -246,13 +246,3 @@ fn the_events_of_a_peer_are_filtered() {
     assert_eq!(record.fields["reason"], format!("?[2J?{}", "x".repeat(395)));
     assert_eq!(record.at, time(NOW), "no event is in the future");
 }
-
-#[test]
-fn the_events_of_an_old_daemon_of_version_0_6_0_become_those_of_the_new_one() {
-    let mut new = replica(0, 1);
-    new.add_inherited_events(&event("node.started", time(1)).to_string());
-    let mut newer = replica(0, 2);
-    newer.add_inherited_events(&new.log.save());
-    let record = &stored(&newer)[0];
-    assert_eq!((record.node(), record.position()), ("ha0", Some((1, 1))));
-}

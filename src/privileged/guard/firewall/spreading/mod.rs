@@ -3,13 +3,17 @@
 mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use tokio::task::JoinHandle;
 
 use self::table::{SpreadVip, VipInterface};
-use super::tables::GuardNftTables;
+use crate::clock::now;
 use crate::guard::interfaces::Interfaces;
+use crate::guard::nft_tables::GuardNftTables;
+use crate::guard::part::{FollowUp, Part, Shared, poll_task};
 use crate::guard::protocol::GuardConfig;
 use crate::netlink::nf_tables::parse_element_keys;
 use crate::netlink::{Reply, octets, request};
@@ -41,10 +45,10 @@ pub(crate) struct ClientSpreading {
     installed_nodes: BTreeSet<Mac>,
     /// The nodes' shares of the clients, the nodes or the interfaces may have changed, so the
     /// spreading rules may have to be rebuilt.
-    pub(crate) is_outdated: bool,
+    is_outdated: bool,
     /// The task that reads which test datagrams have come back, for the latest attempt of the
     /// spread check.
-    pub(crate) attempt: Option<JoinHandle<Vec<GuardEvent>>>,
+    attempt: Option<JoinHandle<Vec<GuardEvent>>>,
 }
 
 impl ClientSpreading {
@@ -68,6 +72,11 @@ impl ClientSpreading {
         }
     }
 
+    /// Lets the next round compare the rules with the nodes and the interfaces.
+    pub(crate) fn schedule_update(&mut self) {
+        self.is_outdated = true;
+    }
+
     pub(crate) fn set_shares(&mut self, vip: VipId, shares: ConnectionShares) {
         self.awaits_shares = false;
         self.is_outdated = true;
@@ -76,7 +85,7 @@ impl ClientSpreading {
 
     /// Replaces the nftables rules that spread clients over the nodes, if the VIPs, their shares or
     /// the nodes have changed.
-    pub(crate) fn install_rules_if_changed(
+    fn install_rules_if_changed(
         &mut self,
         guard: &Guard,
         interfaces: &Interfaces,
@@ -193,5 +202,23 @@ impl ClientSpreading {
         tables
             .keeper
             .renew_table_lifetimes(OptionalKernelFeature::Spreading);
+    }
+}
+
+#[async_trait(?Send)]
+impl Part for ClientSpreading {
+    async fn work(&mut self, shared: &mut Shared) -> FollowUp {
+        if self.is_outdated {
+            self.install_rules_if_changed(&shared.guard, &shared.interfaces, &mut shared.tables);
+        }
+        FollowUp::None
+    }
+
+    /// Passes the results of an attempt of the spread check to the state machine.
+    fn poll_event(&mut self, context: &mut Context<'_>, shared: &mut Shared) -> Poll<FollowUp> {
+        for event in ready!(poll_task(&mut self.attempt, context)) {
+            shared.guard.handle(event, now());
+        }
+        Poll::Ready(FollowUp::None)
     }
 }

@@ -8,6 +8,8 @@ use crate::admin::{EventList, EventLog, fetch_events, follow_events};
 use crate::telemetry::Record;
 use crate::telemetry::record::Text;
 
+const REASON: &str = "exit status 7, output: password";
+
 /// Three events with the ids 101 to 103.
 pub(super) fn three() -> EventLog {
     let log = EventLog::default();
@@ -16,7 +18,7 @@ pub(super) fn three() -> EventLog {
             at: jiff::Timestamp::from_microsecond(microsecond).expect("a valid timestamp"),
             level: tracing::Level::INFO,
             text: Text::Event("vip.moved".into()),
-            fields: serde_json::Map::new(),
+            fields: serde_json::Map::from_iter([("reason".into(), REASON.into())]),
         };
         record.set_origin("ha1", 1, microsecond.unsigned_abs());
         log.push(record);
@@ -58,7 +60,8 @@ fn read_ids(reader: &mut impl BufRead, count: usize) -> Vec<u64> {
 #[test]
 fn the_list_has_all_events_or_those_after_an_id() {
     let server = Server::start("events");
-    let events = fetch_events(&ServerAddress::Socket(server.socket.clone())).expect("a list");
+    let events =
+        fetch_events(&ServerAddress::Socket(server.socket.clone()).into()).expect("a list");
     assert_eq!(
         (ids(&events), events.dropped, events.node.as_str()),
         (vec![101, 102, 103], 5, "ha1")
@@ -93,7 +96,7 @@ fn the_stream_continues_after_the_last_event_id() {
 #[test]
 fn the_client_follows_the_stream_until_its_handler_breaks() {
     let server = Server::start("follow");
-    let target = ServerAddress::Tcp("127.0.0.1".to_owned(), server.port);
+    let target = ServerAddress::Tcp("127.0.0.1".to_owned(), server.port).into();
     let mut received = Vec::new();
     let result = follow_events(&target, 0, |event| {
         received.push(event.id);
@@ -139,13 +142,41 @@ fn too_many_subscribers_over_tcp_are_refused_and_all_others_are_served() {
         .count();
     assert_eq!(refused, 1);
     let mut first = None;
-    let followed = follow_events(&ServerAddress::Socket(server.socket.clone()), 0, |event| {
-        first = Some(event.id);
-        ControlFlow::Break(())
-    });
+    let followed = follow_events(
+        &ServerAddress::Socket(server.socket.clone()).into(),
+        0,
+        |event| {
+            first = Some(event.id);
+            ControlFlow::Break(())
+        },
+    );
     assert!(
         followed.is_ok() && first == Some(101),
         "the Unix socket has its own limit: {followed:?}"
     );
     assert!(server.get("/metrics").starts_with("HTTP/1.1 200 OK\r\n"));
+}
+
+#[test]
+fn only_the_socket_and_the_token_get_the_output_of_commands() {
+    const TOKEN: &str = "0123456789abcdef";
+    let token = Some(crate::admin::Token::new(TOKEN));
+    let server = Server::with("output", Limits::default(), TestDaemon::default(), token);
+    let tcp = ServerAddress::Tcp("127.0.0.1".into(), server.port);
+    for (address, token, expected) in [
+        (ServerAddress::Socket(server.socket.clone()), None, REASON),
+        (tcp.clone(), Some(TOKEN), REASON),
+        (tcp.clone(), Some("another token"), "exit status 7"),
+        (tcp, None, "exit status 7"),
+    ] {
+        let token = token.map(str::to_owned);
+        let target = crate::admin::AdminServer { address, token };
+        let list = fetch_events(&target).expect("a list");
+        assert_eq!(list.events[0].fields["reason"], expected);
+        let followed = follow_events(&target, 0, |event| {
+            assert_eq!(event.fields["reason"], expected);
+            ControlFlow::Break(())
+        });
+        followed.expect("a stream");
+    }
 }

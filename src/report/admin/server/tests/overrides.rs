@@ -5,7 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 use crate::admin::{
-    OverrideEntry, OverrideRefused, OverrideSetting, Token, parse_node, read_token, set_override,
+    OverrideEntry, OverrideRefused, OverrideReply, OverrideSetting, Token, parse_node, read_token,
+    set_override,
 };
 use crate::status::AdminState;
 use chinthe_core::OverrideTarget;
@@ -24,6 +25,8 @@ pub(super) fn drained(node: &str) -> OverrideList {
             since: "2026-11-22T10:00:00Z".parse().expect("a valid timestamp"),
             expires: None,
             by: "ha1".to_owned(),
+            author: None,
+            reason: None,
         }],
     }
 }
@@ -36,8 +39,12 @@ pub(super) fn set(request: &OverrideRequest) -> oneshot::Receiver<OverrideResult
     };
     let (sender, receiver) = oneshot::channel();
     let _ = match node.as_str() {
-        "ha1" => sender.send(Ok(drained(node))),
+        "ha1" => sender.send(Ok(OverrideReply {
+            overrides: drained(node),
+            warnings: Vec::new(),
+        })),
         "full" => sender.send(Err(OverrideRefused::TooMany)),
+        "cut" => sender.send(Err(OverrideRefused::Unconfirmed(vec!["ha2".into()]))),
         "dropped" => return receiver,
         "busy" => {
             std::mem::forget(sender);
@@ -149,6 +156,14 @@ fn over_tcp_only_the_right_token_is_accepted() {
     assert!(is_ok(&server.send_to_socket(&post("", DRAIN))));
 }
 
+/// The server as a client with the token asks it.
+pub(super) fn operator(server: &Server) -> crate::admin::AdminServer {
+    crate::admin::AdminServer {
+        address: ServerAddress::Tcp("127.0.0.1".into(), server.port),
+        token: Some(TOKEN.into()),
+    }
+}
+
 #[test]
 fn the_nodes_own_page_can_change_something_with_the_token_over_tcp() {
     let server = with_token("own-origin");
@@ -159,13 +174,28 @@ fn the_nodes_own_page_can_change_something_with_the_token_over_tcp() {
         401
     );
     assert_eq!(
-        problem_status(&server.send_to_socket(&post(&own, DRAIN))),
+        problem_status(&server.send_to_socket(&post(&own.replace("//x", "//y"), DRAIN))),
         403
     );
     assert_eq!(
         problem_status(&server.send(&post(&own.replace("http://x", "https://x"), DRAIN))),
         403
     );
+}
+
+#[test]
+fn a_page_behind_a_proxy_for_the_socket_needs_the_token() {
+    let server = with_token("page-at-socket");
+    let send = |token: &str| {
+        let headers = format!("Authorization: Bearer {token}\r\nOrigin: http://x\r\n");
+        server.send_to_socket(&post(&headers, DRAIN))
+    };
+    assert_eq!(problem_status(&send("a-token-that-is-wrong")), 401);
+    assert_eq!(
+        problem_status(&server.send_to_socket(&post("Origin: http://x\r\n", DRAIN))),
+        401
+    );
+    assert!(is_ok(&send(TOKEN)));
 }
 
 #[test]
@@ -200,7 +230,7 @@ fn a_request_that_fails_gets_a_problem_with_the_reason() {
         (
             drain("full"),
             503,
-            "maximum number of overrides, 100; end one",
+            "maximum number of overrides, 1000; end one",
         ),
         (drain("dropped"), 503, "try again"),
         (" ".repeat(4097), 413, "4096"),
@@ -246,21 +276,26 @@ fn the_client_sends_its_token_and_reports_the_reason_of_a_refusal() {
     let server = with_token("client");
     let drain = |node: &str| OverrideRequest {
         force: false,
+        reason: None,
         target: parse_node(node).expect("a valid name"),
         settings: vec![OverrideSetting::State(AdminState::Drain)],
         duration: None,
     };
-    let socket = ServerAddress::Socket(server.socket.clone());
-    let tcp = ServerAddress::Tcp("127.0.0.1".to_owned(), server.port);
+    let socket = ServerAddress::Socket(server.socket.clone()).into();
+    let tcp = ServerAddress::Tcp("127.0.0.1".to_owned(), server.port).into();
     assert_eq!(
-        set_override(&socket, None, &drain("ha1")).expect("it is set"),
+        set_override(&socket, &drain("ha1"))
+            .expect("it is set")
+            .overrides,
         drained("ha1")
     );
     assert_eq!(
-        set_override(&tcp, Some(TOKEN), &drain("ha1")).expect("it is set"),
+        set_override(&operator(&server), &drain("ha1"))
+            .expect("it is set")
+            .overrides,
         drained("ha1")
     );
-    let refused = set_override(&tcp, None, &drain("ha1")).expect_err("the token is missing");
+    let refused = set_override(&tcp, &drain("ha1")).expect_err("the token is missing");
     assert!(
         refused.to_string().contains("refuses: a token is required"),
         "{refused}"
@@ -270,7 +305,13 @@ fn the_client_sends_its_token_and_reports_the_reason_of_a_refusal() {
         report.contains("\nhint: give the file with the token: `--token-file"),
         "{report}"
     );
-    let unknown = set_override(&socket, None, &drain("ha9")).expect_err("there is no such node");
+    let cut = set_override(&socket, &drain("cut")).expect_err("ha2 is cut off");
+    assert!(
+        cut.to_string()
+            .contains("reports: the override is set, but `ha2` has not"),
+        "{cut}"
+    );
+    let unknown = set_override(&socket, &drain("ha9")).expect_err("there is no such node");
     assert!(
         unknown
             .to_string()

@@ -41,11 +41,10 @@ fn post(headers: &str, body: &str) -> String {
 #[test]
 fn a_reload_over_the_socket_needs_no_token_and_returns_the_changes() {
     let server = Server::start("reload");
-    let target = ServerAddress::Socket(server.socket.clone());
+    let target = ServerAddress::Socket(server.socket.clone()).into();
     assert_eq!(
         crate::admin::reload(
             &target,
-            None,
             &ReloadScope::Cluster {
                 without: Vec::new(),
                 force: false,
@@ -56,7 +55,7 @@ fn a_reload_over_the_socket_needs_no_token_and_returns_the_changes() {
         reloaded()
     );
     assert!(
-        crate::admin::reload(&target, None, &ReloadScope::Node { force: false })
+        crate::admin::reload(&target, &ReloadScope::Node { force: false })
             .expect("it is reloaded")
             .others
             .is_empty()
@@ -66,12 +65,8 @@ fn a_reload_over_the_socket_needs_no_token_and_returns_the_changes() {
 #[test]
 fn the_client_gets_the_whole_report_about_an_invalid_file() {
     let server = overrides::with_token("reload-refused");
-    let target = ServerAddress::Tcp("127.0.0.1".into(), server.port);
-    match crate::admin::reload(
-        &target,
-        Some(overrides::TOKEN),
-        &ReloadScope::Node { force: false },
-    ) {
+    let target = overrides::operator(&server);
+    match crate::admin::reload(&target, &ReloadScope::Node { force: false }) {
         Err(ClientError::Declined(report)) => assert_eq!(report.to_string(), REPORT.trim_end()),
         other => panic!("{other:?}"),
     }

@@ -183,10 +183,13 @@ fn change_service(recording: &mut Recording) {
             received: 38,
             sent: 39,
         };
-        traffic.rejected.copy_from_slice(&[41, 42, 43, 44, 45, 46]);
+        traffic
+            .rejected
+            .copy_from_slice(&[41, 42, 43, 44, 45, 46, 47, 48]);
         traffic.connect_duration = histogram(50, 51);
         traffic.connection_duration = histogram(52, 53);
         traffic.first_byte = histogram(54, 55);
+        traffic.queue_duration = histogram(56, 57);
     });
     recording.service("the service is up", |service| service.up = true);
     recording.service("the service is silent", |service| service.silent = true);

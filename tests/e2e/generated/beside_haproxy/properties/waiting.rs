@@ -20,12 +20,13 @@ pub(super) fn compare_failures(sample: &Sample<'_>) -> Option<String> {
     let plan = sample.plan;
     let failed = sample.count(|visit| visit.reply.is_none() && !depends_on_luck(sample, visit));
     // A client that haproxy serves shortly before a timeout might have failed as well.
-    let mut timeout = clients::TIMEOUT;
+    let patience = clients::TIMEOUT + plan.event.extra_patience();
+    let mut timeout = patience;
     if plan.has_low_server_limit() {
         timeout = timeout.min(plan.timeouts.queue.unwrap_or(plan.timeouts.connect));
     }
     let is_near = |visit: &Visit| {
-        [timeout, clients::TIMEOUT]
+        [timeout, patience]
             .iter()
             .any(|end| (*end * 2 / 3..*end * 11 / 10).contains(&visit.waited))
     };

@@ -1,0 +1,251 @@
+//! Operator overrides: drained or paused backends and nodes, weights, and VIPs that are pinned to a
+//! node.
+//!
+//! Every node has all overrides, stores them on its disk, and passes them on. Of two overrides for the
+//! same target and kind the one with the later stamp applies, also if it arrives first. So all nodes
+//! that have received the same overrides agree.
+
+mod history;
+mod portable;
+mod table;
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use strum::{EnumString, IntoStaticStr, VariantArray};
+
+pub use self::history::OverrideHistory;
+pub use self::portable::{PortableOverride, StoredOverrides};
+pub use self::table::{AddressOverrides, MAX_OVERRIDES, MAX_TABLE_ENTRIES, Overrides};
+
+use crate::model::{MemberId, Time};
+
+/// The backend, node or VIP to which an operator override applies, by name.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[allow(
+    missing_docs,
+    reason = "the description of a variant covers its fields"
+)]
+pub enum OverrideTarget {
+    /// One backend of one service.
+    Backend { service: String, backend: String },
+    /// The backends with this name in all services.
+    Everywhere { backend: String },
+    /// The node with this name.
+    Node { node: String },
+    /// The VIP with this name.
+    Vip { vip: String },
+    /// One address of a backend's DNS name. It is independent of the overrides of its backend.
+    Address {
+        service: String,
+        backend: String,
+        address: SocketAddr,
+    },
+}
+
+impl OverrideTarget {
+    /// For `SERVICE/BACKEND`, the target `*/BACKEND`.
+    fn in_all_services(&self) -> Option<Self> {
+        match self {
+            Self::Backend { backend, .. } => Some(Self::Everywhere {
+                backend: backend.clone(),
+            }),
+            _ => None,
+        }
+    }
+
+    /// Whether this is `*/BACKEND`, and `other` is the same backend in one service.
+    fn includes(&self, other: &Self) -> bool {
+        matches!((self, other), (Self::Everywhere { backend: name }, Self::Backend { backend, .. }) if backend == name)
+    }
+
+    const fn is_backend(&self) -> bool {
+        matches!(
+            self,
+            Self::Backend { .. } | Self::Everywhere { .. } | Self::Address { .. }
+        )
+    }
+}
+
+/// The property that an operator override changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OverrideKind {
+    /// The state of a backend or node.
+    State,
+    /// The weight of a backend.
+    Weight,
+    /// The holder of a VIP.
+    Holder,
+}
+
+/// The value that an operator override sets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OverrideValue {
+    /// The state of a backend or node.
+    State(AdminState),
+    /// The weight of a backend, 0 to 256. `None` restores the configured weight.
+    Weight(Option<u16>),
+    /// The node that holds the VIP whenever it can. `None` restores the normal election.
+    Holder(Option<MemberId>),
+}
+
+impl OverrideValue {
+    /// Whether the value restores the normal behaviour, and so only ends an earlier operator
+    /// override.
+    pub const fn is_default(self) -> bool {
+        matches!(
+            self,
+            Self::State(AdminState::Ready) | Self::Weight(None) | Self::Holder(None)
+        )
+    }
+
+    /// The property that this value overrides: state, weight or holder.
+    pub const fn kind(self) -> OverrideKind {
+        match self {
+            Self::State(_) => OverrideKind::State,
+            Self::Weight(_) => OverrideKind::Weight,
+            Self::Holder(_) => OverrideKind::Holder,
+        }
+    }
+}
+
+/// The state that operators set for a backend or node.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Default,
+    Serialize,
+    Deserialize,
+    IntoStaticStr,
+    VariantArray,
+    EnumString,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum AdminState {
+    /// The normal state: the backend or node is in use while it is healthy.
+    #[default]
+    Ready,
+    /// A backend gets no new connections, a node holds no VIP. Open connections and health checks
+    /// continue.
+    Drain,
+    /// Maintenance: a backend gets no new connections and a node holds no VIP, as with `Drain`. In
+    /// addition, a backend's health checks stop.
+    Maint,
+}
+
+impl AdminState {
+    /// The state's name in the status and in commands.
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// The logical time of an override. Of two overrides for the same target and kind, the one with the
+/// later stamp applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct OverrideStamp {
+    /// Milliseconds since the Unix epoch, but always later than all stamps that the writing node
+    /// had stored.
+    pub milliseconds: u64,
+    /// The node that received the override from the operator. It breaks a tie between equal times.
+    pub writer: MemberId,
+}
+
+/// A setting that an operator has made at run time, such as a drain, a weight or the move of a VIP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Override {
+    /// The state, weight or holder that the operator has set.
+    pub value: OverrideValue,
+    /// When and where the override was made.
+    pub stamp: OverrideStamp,
+    /// When the override expires, in milliseconds since the Unix epoch on its writer's clock.
+    pub expires_unix_ms: Option<u64>,
+    /// When the override expires on this node's monotonic clock, which does not jump when the wall
+    /// clock is set.
+    #[serde(skip)]
+    pub expires_at: Option<Time>,
+    /// `expires_at` rests on a wall clock that may be wrong, such as this node's after a boot. Another
+    /// node's copy of the override can correct it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_expiry_estimated: bool,
+    /// The operator, such as `alice (user 0 over the socket)`. Empty if unknown.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub author: String,
+    /// The operator's `--reason`. Empty if there is none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+}
+
+impl Override {
+    /// An override without an end, an author or a reason.
+    pub const fn new(value: OverrideValue, stamp: OverrideStamp) -> Self {
+        Self {
+            value,
+            stamp,
+            expires_unix_ms: None,
+            expires_at: None,
+            is_expiry_estimated: false,
+            author: String::new(),
+            reason: String::new(),
+        }
+    }
+
+    /// Whether the override differs from the default, and has not expired.
+    pub fn is_in_force(&self, now: Time) -> bool {
+        !self.value.is_default() && self.expires_at.is_none_or(|at| now < at)
+    }
+
+    /// The tombstone that ends this override: an entry with the default value and a slightly later
+    /// stamp. All nodes derive the same tombstone, and each later command of an operator replaces
+    /// it.
+    pub(crate) fn to_tombstone(&self) -> Self {
+        let value = match self.value.kind() {
+            OverrideKind::State => OverrideValue::State(AdminState::Ready),
+            OverrideKind::Weight => OverrideValue::Weight(None),
+            OverrideKind::Holder => OverrideValue::Holder(None),
+        };
+        let stamp = OverrideStamp {
+            milliseconds: self.stamp.milliseconds.saturating_add(1),
+            writer: OverrideStamp::NO_WRITER,
+        };
+        Self::new(value, stamp)
+    }
+
+    /// Takes from another `copy` of the same override what that one has more exactly. Returns whether
+    /// anything has changed.
+    fn complete_from(&mut self, copy: Self) -> bool {
+        // Of two estimates neither counts, so one wrong clock changes nothing on the other nodes.
+        let has_better_expiry = self.is_expiry_estimated && !copy.is_expiry_estimated;
+        if has_better_expiry {
+            self.expires_at = copy.expires_at;
+            self.is_expiry_estimated = false;
+        }
+        // A node of version 0.7.0 passes an override on without its author and reason.
+        let has_author = self.author.is_empty() && !copy.author.is_empty();
+        if has_author {
+            (self.author, self.reason) = (copy.author, copy.reason);
+        }
+        has_better_expiry || has_author
+    }
+
+    /// Whether the entry is a tombstone: it was not set by an operator, and only ends an override
+    /// whose backend, node or VIP no longer exists.
+    pub fn is_tombstone(&self) -> bool {
+        self.stamp.writer == OverrideStamp::NO_WRITER && self.value.is_default()
+    }
+}
+
+impl OverrideStamp {
+    /// The `writer` of a tombstone, which no operator has set. It is the lowest id, so an
+    /// operator's override with the same time wins.
+    const NO_WRITER: MemberId = MemberId(0);
+}
+
+#[cfg(test)]
+mod tests;

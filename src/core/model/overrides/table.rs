@@ -1,0 +1,294 @@
+//! The table of all overrides, and how two nodes' tables become equal.
+//!
+//! The end of an override is an entry too, such as `ready`. The table keeps only the latest of these
+//! ends, so a node that was off for long can have an override whose end no other node has any more.
+//! The [`OverrideHistory`] tells such an override from one that the others have never received.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+
+use super::{
+    AdminState, Override, OverrideHistory, OverrideKind, OverrideStamp, OverrideTarget,
+    OverrideValue,
+};
+use crate::model::{MemberId, Time};
+
+/// How many overrides of backends can apply at a time. Those of nodes and VIPs don't count.
+pub const MAX_OVERRIDES: usize = 1000;
+/// The bound of the table's memory. It has room for the overrides of both sides of a partition, and
+/// for the ends.
+pub const MAX_TABLE_ENTRIES: usize = 3000;
+/// This many entries of a full table are left for nodes and VIPs.
+const RESERVED_ENTRIES: usize = 300;
+
+/// The state and the weight that operators have set for single addresses of a backend.
+pub type AddressOverrides = BTreeMap<SocketAddr, (AdminState, Option<u16>)>;
+
+/// All operator overrides (drains, maintenance, weights and moves of VIPs), one for each target and
+/// kind. An entry for `SERVICE/BACKEND` is always later than that for `*/BACKEND`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Overrides {
+    entries: BTreeMap<(OverrideTarget, OverrideKind), Override>,
+    pub(crate) history: OverrideHistory,
+    /// A drain of a node that doesn't apply for now.
+    pub(crate) suspended: Option<OverrideStamp>,
+}
+
+/// The changes.
+impl Overrides {
+    /// Stores an override. Returns `false` if it changes nothing: it is known, replaced or ended
+    /// already, or the table is full.
+    pub fn insert_if_newer(&mut self, target: OverrideTarget, entry: Override) -> bool {
+        let kind = entry.value.kind();
+        let key = (target, kind);
+        if let Some(known) = self.entries.get_mut(&key)
+            && known.stamp == entry.stamp
+        {
+            return known.complete_from(entry);
+        }
+        let is_replaced =
+            (self.deciding(&key.0, kind)).is_some_and(|(_, known)| known.stamp > entry.stamp);
+        let reserved = usize::from(key.0.is_backend()) * RESERVED_ENTRIES;
+        let is_full =
+            self.entries.len() + reserved >= MAX_TABLE_ENTRIES && !self.entries.contains_key(&key);
+        if is_replaced || is_full || self.history.has_evicted(entry.stamp) {
+            return false;
+        }
+        if matches!(key.0, OverrideTarget::Everywhere { .. }) {
+            self.entries.retain(|(other, other_kind), earlier| {
+                !(key.0.includes(other) && *other_kind == kind && earlier.stamp < entry.stamp)
+            });
+        }
+        self.entries.insert(key, entry);
+        true
+    }
+
+    /// Takes over the `history` of another node's table, and removes the overrides whose ends that
+    /// node has evicted. `stamps` are those of all its entries, which have to be inserted before.
+    /// Returns whether anything has changed.
+    pub(crate) fn merge_history(
+        &mut self,
+        history: &OverrideHistory,
+        stamps: &BTreeSet<OverrideStamp>,
+    ) -> bool {
+        let before = (self.entries.len(), self.history.clone());
+        self.entries
+            .retain(|_, entry| !history.has_evicted(entry.stamp) || stamps.contains(&entry.stamp));
+        self.history.merge(history);
+        before != (self.entries.len(), self.history.clone())
+    }
+
+    /// Removes the entries without an effect, except for the latest `kept` ones. Returns whether
+    /// there were more.
+    pub(crate) fn evict_obsolete(&mut self, kept: usize, now: Time) -> bool {
+        let obsolete =
+            (self.entries.iter()).filter(|(key, entry)| !self.has_effect(key, entry, now));
+        let mut obsolete: Vec<_> = obsolete.map(|(key, entry)| (entry.stamp, key)).collect();
+        obsolete.sort_unstable();
+        obsolete.truncate(obsolete.len().saturating_sub(kept));
+        let Some((latest, _)) = obsolete.last() else {
+            return false;
+        };
+        self.history.record_eviction(*latest);
+        let keys: Vec<_> = obsolete.into_iter().map(|(_, key)| key.clone()).collect();
+        for key in &keys {
+            self.entries.remove(key);
+        }
+        true
+    }
+
+    /// Whether an entry is in force, or makes one service an exception from an override for all.
+    fn has_effect(
+        &self,
+        (target, kind): &(OverrideTarget, OverrideKind),
+        entry: &Override,
+        now: Time,
+    ) -> bool {
+        let for_all = || self.entries.get(&(target.in_all_services()?, *kind));
+        entry.is_in_force(now) || for_all().is_some_and(|earlier| earlier.is_in_force(now))
+    }
+}
+
+/// The questions before an operator's command.
+impl Overrides {
+    /// The logical time for a new operator override. It is later than that of all known overrides,
+    /// even if the wall clock was set back. `wall_clock` is in milliseconds since the Unix epoch.
+    pub fn next_stamp(&self, wall_clock: u64, writer: MemberId) -> OverrideStamp {
+        let stamps = self.entries.values().map(|entry| entry.stamp.milliseconds);
+        let latest = stamps.fold(self.history.latest(), u64::max);
+        OverrideStamp {
+            milliseconds: wall_clock.max(latest.saturating_add(1)),
+            writer,
+        }
+    }
+
+    /// Whether no more than [`MAX_OVERRIDES`] apply after `target` has got these `values`. An end
+    /// and a change of an override in force always have room.
+    pub fn has_room_for(
+        &self,
+        target: &OverrideTarget,
+        values: &[OverrideValue],
+        now: Time,
+    ) -> bool {
+        let in_force = |key: &(OverrideTarget, OverrideKind)| {
+            key.0.is_backend()
+                && self
+                    .entries
+                    .get(key)
+                    .is_some_and(|one| one.is_in_force(now))
+        };
+        let is_added = |value: &&OverrideValue| {
+            !value.is_default() && !in_force(&(target.clone(), value.kind()))
+        };
+        let added = values.iter().filter(is_added).count();
+        let counted = self.entries.keys().filter(|key| in_force(key));
+        !target.is_backend() || added == 0 || counted.count() + added <= MAX_OVERRIDES
+    }
+
+    /// An override without an end that a new one for `target` would replace, at least in one service.
+    pub fn open_ended_replaced_by<'a>(
+        &'a self,
+        target: &'a OverrideTarget,
+        kind: OverrideKind,
+    ) -> Option<(&'a OverrideTarget, &'a Override)> {
+        let mut replaced =
+            (self.deciding(target, kind).into_iter()).chain(self.exceptions(target, kind));
+        replaced.find(|(_, entry)| !entry.value.is_default() && entry.expires_at.is_none())
+    }
+}
+
+/// What applies.
+impl Overrides {
+    /// The entry that decides about `target`, even if it has expired: the target's own, or else the
+    /// one for all services.
+    pub fn deciding(
+        &self,
+        target: &OverrideTarget,
+        kind: OverrideKind,
+    ) -> Option<(&OverrideTarget, &Override)> {
+        let own = self.entries.get_key_value(&(target.clone(), kind));
+        let for_all = || {
+            self.entries
+                .get_key_value(&(target.in_all_services()?, kind))
+        };
+        own.or_else(for_all)
+            .map(|((target, _), entry)| (target, entry))
+    }
+
+    /// The entries of single services that replace the one for `*/BACKEND` there.
+    pub fn exceptions<'a>(
+        &'a self,
+        target: &'a OverrideTarget,
+        kind: OverrideKind,
+    ) -> impl Iterator<Item = (&'a OverrideTarget, &'a Override)> {
+        self.iter()
+            .filter(move |(other, entry)| target.includes(other) && entry.value.kind() == kind)
+    }
+
+    fn value_in_force(
+        &self,
+        target: &OverrideTarget,
+        kind: OverrideKind,
+        now: Time,
+    ) -> Option<OverrideValue> {
+        let (_, entry) = self.deciding(target, kind)?;
+        (entry.is_in_force(now) && Some(entry.stamp) != self.suspended).then_some(entry.value)
+    }
+
+    fn admin_state(&self, target: &OverrideTarget, now: Time) -> AdminState {
+        match self.value_in_force(target, OverrideKind::State, now) {
+            Some(OverrideValue::State(state)) => state,
+            _none => AdminState::Ready,
+        }
+    }
+
+    /// The state and the weight that operators have set for a backend.
+    pub fn backend_state_and_weight(
+        &self,
+        service: &str,
+        backend: &str,
+        now: Time,
+    ) -> (AdminState, Option<u16>) {
+        let target = OverrideTarget::Backend {
+            service: service.into(),
+            backend: backend.into(),
+        };
+        let weight = match self.value_in_force(&target, OverrideKind::Weight, now) {
+            Some(OverrideValue::Weight(weight)) => weight,
+            _none => None,
+        };
+        (self.admin_state(&target, now), weight)
+    }
+
+    /// The overrides in force for the addresses of a backend.
+    pub fn of_addresses(&self, service: &str, backend: &str, now: Time) -> AddressOverrides {
+        let first = OverrideTarget::Address {
+            service: service.into(),
+            backend: backend.into(),
+            address: (Ipv4Addr::UNSPECIFIED, 0).into(),
+        };
+        let entries = self.entries.range((first, OverrideKind::State)..);
+        let own = entries.map_while(|((target, _), entry)| match target {
+            OverrideTarget::Address {
+                service: of,
+                backend: name,
+                address,
+            } if of == service && name == backend => Some((*address, entry)),
+            _ => None,
+        });
+        let mut overrides = AddressOverrides::new();
+        for (address, entry) in own.filter(|(_, entry)| entry.is_in_force(now)) {
+            let (state, weight) = overrides.entry(address).or_default();
+            match entry.value {
+                OverrideValue::State(value) => *state = value,
+                OverrideValue::Weight(value) => *weight = value,
+                OverrideValue::Holder(_) => {}
+            }
+        }
+        overrides
+    }
+
+    /// The state that operators have set for the node with this name; `Ready` if there is none.
+    pub fn node_state(&self, node: &str, now: Time) -> AdminState {
+        self.admin_state(&OverrideTarget::Node { node: node.into() }, now)
+    }
+
+    /// The node to which an operator has moved the VIP with this name; `None` if no such move is in
+    /// effect.
+    pub fn pinned_holder(&self, vip: &str, now: Time) -> Option<MemberId> {
+        let target = OverrideTarget::Vip { vip: vip.into() };
+        match self.value_in_force(&target, OverrideKind::Holder, now) {
+            Some(OverrideValue::Holder(holder)) => holder,
+            _none => None,
+        }
+    }
+
+    /// The logical time of an operator's latest move of a VIP, even if that move has ended. It
+    /// distinguishes a repeated move from the earlier one.
+    pub(crate) fn latest_move_stamp(&self, vip: &str) -> Option<OverrideStamp> {
+        let target = OverrideTarget::Vip { vip: vip.into() };
+        let (_, entry) = self.deciding(&target, OverrideKind::Holder)?;
+        Some(entry.stamp)
+    }
+
+    /// All overrides, including expired ones.
+    pub fn iter(&self) -> impl Iterator<Item = (&OverrideTarget, &Override)> {
+        self.entries
+            .iter()
+            .map(|((target, _), entry)| (target, entry))
+    }
+
+    /// Which overrides this table has ever had.
+    pub fn history(&self) -> &OverrideHistory {
+        &self.history
+    }
+
+    /// When the next override expires.
+    pub fn deadline(&self, now: Time) -> Option<Time> {
+        self.entries
+            .values()
+            .filter_map(|entry| entry.expires_at)
+            .filter(|at| *at > now)
+            .min()
+    }
+}

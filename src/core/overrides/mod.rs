@@ -1,0 +1,269 @@
+//! The effect of the operators' overrides on this node: when they are applied, when one ends, and
+//! which nodes have them.
+
+mod orphans;
+mod restored;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+pub use self::restored::RestoredOverrides;
+
+use self::orphans::{ARRIVAL_DELAY, KnownTargets, OrphanedOverrides};
+use crate::local::NodeState;
+use crate::model::{
+    MemberId, Override, OverrideHistory, OverrideStamp, OverrideTarget, Overrides, StoredOverrides,
+    Time,
+};
+use crate::output::{Effects, Output};
+use crate::vip::{Surroundings, Vips};
+
+/// A node reports this many overrides whose target it lacks, so that they fit into one value of
+/// gossip. The next ones follow when these have ended.
+const MAX_REPORTED_ORPHANS: usize = 150;
+
+/// Applies the overrides in [`NodeState`] to the node, its backends and its VIPs.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct OverrideSchedule {
+    /// When the overrides have to be applied next: at once after a change, or when one expires.
+    apply_at: Option<Time>,
+    /// The timed overrides that were in force when the overrides were last applied.
+    timers: BTreeSet<OverrideStamp>,
+    orphans: OrphanedOverrides,
+    restored: RestoredOverrides,
+    /// The time of the first override that an operator has set on this daemon.
+    first_command: Option<u64>,
+    /// The history of each member's latest whole table.
+    histories: BTreeMap<MemberId, OverrideHistory>,
+}
+
+/// What a new daemon inherits besides the overrides themselves.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct SavedOverrideSchedule {
+    history: OverrideHistory,
+    restored: RestoredOverrides,
+    restored_orphans: BTreeSet<OverrideStamp>,
+}
+
+/// The overrides at one moment, as plain values for reports.
+#[derive(Debug, Clone)]
+pub struct OverrideObservation {
+    /// The overrides that operators have set on any node.
+    pub all: Overrides,
+    /// The targets of overrides that this node has neither in its file nor in its roster.
+    pub unknown_targets: BTreeSet<OverrideTarget>,
+    /// What is still uncertain about the overrides from this node's disk.
+    pub restored: RestoredOverrides,
+}
+
+impl OverrideSchedule {
+    /// Records an override that an operator has set on this node.
+    pub(crate) fn record_command(
+        &mut self,
+        target: OverrideTarget,
+        entry: Override,
+        node: &mut NodeState,
+        effects: &mut Effects,
+    ) {
+        let stamp = entry.stamp;
+        if self.record(target, entry, node, effects) {
+            let first = *self.first_command.get_or_insert(stamp.milliseconds);
+            node.overrides.history.record_seen(first, stamp);
+        }
+    }
+
+    /// Records an override, unless a later one for the same setting is known. Returns whether the table
+    /// has changed.
+    pub(crate) fn record(
+        &mut self,
+        target: OverrideTarget,
+        entry: Override,
+        node: &mut NodeState,
+        effects: &mut Effects,
+    ) -> bool {
+        effects.wake_all_vips();
+        let stamp = entry.stamp;
+        let known = node.overrides.deciding(&target, entry.value.kind());
+        let is_new = !entry.is_tombstone() && known.is_none_or(|(_, known)| known.stamp != stamp);
+        let has_changed = node.overrides.insert_if_newer(target, entry);
+        if has_changed {
+            self.make_due();
+            effects.push(Output::OverridesChanged {
+                command: is_new.then_some(stamp),
+            });
+        }
+        has_changed
+    }
+
+    /// Records that all entries of a member's table have arrived, which have these `stamps`.
+    pub(crate) fn record_table_of(
+        &mut self,
+        member: MemberId,
+        history: OverrideHistory,
+        stamps: &BTreeSet<OverrideStamp>,
+        node: &mut NodeState,
+        effects: &mut Effects,
+    ) {
+        if node.overrides.merge_history(&history, stamps) {
+            self.make_due();
+            effects.push(Output::OverridesChanged { command: None });
+        }
+        // A table can arrive before the first advertisement of its member.
+        if self.histories.len() > 2 * node.members.iter().len() + 64 {
+            self.histories
+                .retain(|id, _| node.members.get(*id).is_some());
+        }
+        self.histories.insert(member, history);
+    }
+
+    /// Whether `member` has applied the override with this stamp, or a later one that replaces it.
+    pub(crate) fn is_confirmed_by(&self, member: MemberId, stamp: OverrideStamp) -> bool {
+        (self.histories.get(&member)).is_some_and(|history| history.has_seen(stamp))
+    }
+
+    /// Fills the empty table of a starting node from its disk.
+    pub(crate) fn load(
+        &mut self,
+        stored: StoredOverrides,
+        node: &mut NodeState,
+        now: Time,
+        wall_clock: u64,
+    ) {
+        for copy in stored.overrides {
+            let (target, entry) = copy.resume(now, wall_clock, false);
+            node.overrides.insert_if_newer(target, entry);
+        }
+        node.overrides.history = stored.history;
+        let in_force = node
+            .overrides
+            .iter()
+            .filter(|(_, entry)| entry.is_in_force(now));
+        self.orphans.restored = in_force.map(|(_, entry)| entry.stamp).collect();
+        self.restored = RestoredOverrides::new(node, stored.stored_unix_ms, now);
+        self.make_due();
+    }
+
+    /// Records that the overrides of the running nodes have arrived.
+    pub(crate) fn record_sync(&mut self) {
+        self.restored.stored_unix_ms = None;
+    }
+
+    pub(crate) fn save(&self, node: &NodeState) -> SavedOverrideSchedule {
+        SavedOverrideSchedule {
+            history: node.overrides.history.clone(),
+            restored_orphans: self.orphans.restored.clone(),
+            restored: self.restored,
+        }
+    }
+
+    /// Continues from the old daemon's state. Its overrides have to be recorded before.
+    pub(crate) fn restore(&mut self, saved: &SavedOverrideSchedule, node: &mut NodeState) {
+        let stamps = node
+            .overrides
+            .iter()
+            .map(|(_, entry)| entry.stamp)
+            .collect();
+        node.overrides.merge_history(&saved.history, &stamps);
+        // A daemon of 0.7.0 has no history. Without a disk, it has seen all that is still around.
+        if saved.history == OverrideHistory::default() {
+            for stamp in stamps {
+                node.overrides.history.record_seen(0, stamp);
+            }
+        }
+        self.restored = saved.restored;
+        self.orphans.restored.clone_from(&saved.restored_orphans);
+    }
+
+    /// Records the overrides whose targets `member` doesn't have.
+    pub(crate) fn record_orphans_of(&mut self, member: MemberId, stamps: BTreeSet<OverrideStamp>) {
+        self.orphans.reported.insert(member, stamps);
+    }
+
+    /// Records that the roster has changed, which has the nodes that an override can name.
+    pub(crate) fn record_roster_change(&mut self, node: &NodeState, vips: &Vips, now: Time) {
+        self.orphans.refresh(node, vips, now + ARRIVAL_DELAY);
+    }
+
+    /// Applies the overrides again: some may name backends or VIPs that a reload has added.
+    pub(crate) fn reload(&mut self, vips: &mut Vips, around: &mut Surroundings<'_>) {
+        self.orphans.refresh(around.node, vips, around.now);
+        self.make_due();
+        self.apply_if_due(vips, around);
+    }
+
+    pub(crate) fn make_due(&mut self) {
+        self.apply_at = Some(Time::ZERO);
+    }
+
+    /// Ends each override whose target no node has any more. Returns whether there was one.
+    pub(crate) fn end_orphans(&mut self, around: &mut Surroundings<'_>) -> bool {
+        let tombstones = self.orphans.tombstones_to_apply(around.node, around.now);
+        let has_ended = !tombstones.is_empty();
+        for (target, entry) in tombstones {
+            self.record(target, entry, around.node, around.effects);
+        }
+        has_ended
+    }
+
+    /// Applies the overrides, if one of them is new or has expired.
+    pub(crate) fn apply_if_due(&mut self, vips: &mut Vips, around: &mut Surroundings<'_>) {
+        let now = around.now;
+        let node = &mut *around.node;
+        self.restored.update(node, now);
+        let suspended = std::mem::replace(&mut node.overrides.suspended, self.restored.own_drain);
+        if suspended == self.restored.own_drain && self.apply_at.is_none_or(|at| now < at) {
+            return;
+        }
+        self.report_expired(&node.overrides, now, around.effects);
+        if (node.overrides).evict_obsolete(node.settings.kept_override_ends, now) {
+            around
+                .effects
+                .push(Output::OverridesChanged { command: None });
+        }
+        self.orphans.refresh(node, vips, now + ARRIVAL_DELAY);
+        self.apply_at = node.overrides.deadline(now);
+        around.effects.wake_all_vips();
+        node.apply_overrides(now, around.effects);
+        vips.apply_moves(&node.context(now));
+    }
+
+    fn report_expired(&mut self, overrides: &Overrides, now: Time, effects: &mut Effects) {
+        let before = std::mem::take(&mut self.timers);
+        for (target, entry) in overrides.iter() {
+            if entry.is_in_force(now) {
+                self.timers.extend(entry.expires_at.map(|_| entry.stamp));
+            } else if before.contains(&entry.stamp) {
+                effects.push(Output::OverrideExpired {
+                    target: target.clone(),
+                    value: entry.value,
+                });
+                effects.push(Output::OverridesChanged { command: None });
+            }
+        }
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        self.apply_at
+    }
+
+    /// The overrides in force whose target this node doesn't have.
+    pub(crate) fn orphans(&self) -> BTreeSet<OverrideStamp> {
+        self.orphans.stamps().take(MAX_REPORTED_ORPHANS).collect()
+    }
+
+    pub(crate) fn observe(&self, node: &NodeState, vips: &Vips) -> OverrideObservation {
+        let known = KnownTargets::new(node, vips);
+        let in_force = node
+            .overrides
+            .iter()
+            .filter(|(_, entry)| !entry.is_tombstone());
+        let unknown = in_force.filter(|(target, _)| !known.contains(target));
+        OverrideObservation {
+            all: node.overrides.clone(),
+            restored: self.restored,
+            unknown_targets: unknown.map(|(target, _)| target.clone()).collect(),
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! The automatic end of operator overrides (drain, maint, move) whose backend, VIP or node is gone.
+//!
+//! An override is *orphaned* on a node whose file lacks its backend, service or VIP, or whose
+//! roster lacks its node. It ends when it is orphaned on each node that has run since then. So one
+//! node with another file ends none, even while the others restart, and a node that was dead before
+//! delays nothing.
+//!
+//! Silent nodes may be the other side of a partition. So overrides end only while more nodes run
+//! than are silent.
+//!
+//! After a start of all nodes, no running node remembers the nodes that are still off. So an override
+//! from the disk waits until all configured nodes run, and only a node that has had another one in its
+//! roster ends the override of that one.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::local::NodeState;
+use crate::model::{MemberId, Override, OverrideStamp, OverrideTarget, Time};
+use crate::vip::VipInstance;
+use chinthe_election::members::NodeRecord;
+
+/// The least time for which an operator override with an unknown target is kept, unless a reload of
+/// this node has removed the target. An override can arrive before the advertisements of the nodes
+/// that have its target.
+pub(super) const ARRIVAL_DELAY: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct OrphanedOverrides {
+    own: BTreeMap<OverrideStamp, Orphan>,
+    /// For each member, the stamps of the operator overrides whose target it doesn't have, as it
+    /// reports them by gossip.
+    pub(super) reported: BTreeMap<MemberId, BTreeSet<OverrideStamp>>,
+    /// The overrides from the disk that may belong to a node that is still off. This node neither ends
+    /// nor reports them.
+    pub(super) restored: BTreeSet<OverrideStamp>,
+    /// The overrides of nodes that have been in the roster.
+    of_known_nodes: BTreeSet<OverrideStamp>,
+}
+
+#[derive(Debug, Clone)]
+struct Orphan {
+    target: OverrideTarget,
+    entry: Override,
+    earliest_end: Time,
+    /// The other nodes that had the override's target when they last ran. The override doesn't end
+    /// while there is one.
+    kept_by: BTreeSet<MemberId>,
+}
+
+impl OrphanedOverrides {
+    pub(super) fn stamps(&self) -> impl Iterator<Item = OverrideStamp> {
+        let stamps = self.own.keys().copied();
+        stamps.filter(|stamp| !self.restored.contains(stamp))
+    }
+
+    /// Rebuilds the list of the operator overrides whose target this node doesn't have. Call this
+    /// after a change of the overrides, the configuration or the roster. A newly listed override
+    /// lasts until `earliest_end` at least.
+    pub(super) fn refresh(&mut self, node: &NodeState, vips: &[VipInstance], earliest_end: Time) {
+        self.reported
+            .retain(|id, _| node.members.get(*id).is_some());
+        let mut before = std::mem::take(&mut self.own);
+        let known = KnownTargets::new(node, vips);
+        let were_known = std::mem::take(&mut self.of_known_nodes);
+        for (target, entry) in node.overrides.iter() {
+            let is_known = known.contains(target);
+            if matches!(target, OverrideTarget::Node { .. })
+                && (is_known || were_known.contains(&entry.stamp))
+            {
+                self.of_known_nodes.insert(entry.stamp);
+            }
+            if entry.is_tombstone() || is_known {
+                continue;
+            }
+            let orphan = before.remove(&entry.stamp).unwrap_or_else(|| Orphan {
+                target: target.clone(),
+                entry: entry.clone(),
+                earliest_end,
+                kept_by: BTreeSet::new(),
+            });
+            self.own.insert(entry.stamp, orphan);
+        }
+        self.restored.retain(|stamp| self.own.contains_key(stamp));
+    }
+
+    /// Returns a tombstone (an entry that ends an override) for each operator override whose target
+    /// no node has any more.
+    pub(super) fn tombstones_to_apply(
+        &mut self,
+        node: &NodeState,
+        now: Time,
+    ) -> Vec<(OverrideTarget, Override)> {
+        let mut ends = Vec::new();
+        for (stamp, orphan) in &mut self.own {
+            let is_in_file = !matches!(orphan.target, OverrideTarget::Node { .. });
+            if node.readiness.is_gossip_synced() && node.do_all_peers_run(now) {
+                self.restored.remove(stamp);
+            }
+            for (id, member) in node.members.alive_or_suspect(now) {
+                // The digest arrives sooner than gossip, and so before the operator's next reload.
+                let has_same_file = member.advertisement().config == node.settings.config;
+                let is_reported = self
+                    .reported
+                    .get(&id)
+                    .is_some_and(|stamps| stamps.contains(stamp));
+                if is_reported || is_in_file && has_same_file {
+                    orphan.kept_by.remove(&id);
+                } else {
+                    orphan.kept_by.insert(id);
+                }
+            }
+            orphan.kept_by.retain(|id| {
+                node.roster
+                    .get(*id)
+                    .is_some_and(NodeRecord::is_expected_to_run)
+            });
+            if orphan.kept_by.is_empty()
+                && !self.restored.contains(stamp)
+                && (is_in_file || self.of_known_nodes.contains(stamp))
+                && now >= orphan.earliest_end
+                && is_on_larger_side_of_partition(node, now)
+            {
+                ends.push((orphan.target.clone(), orphan.entry.to_tombstone()));
+            }
+        }
+        ends
+    }
+}
+
+fn is_on_larger_side_of_partition(node: &NodeState, now: Time) -> bool {
+    let running = 1 + node.members.alive_or_suspect(now).count();
+    let silent = node
+        .roster
+        .nodes_expected_to_run()
+        .filter(|record| record.is_dead());
+    running > silent.count()
+}
+
+/// What an override can name on this node: the backends and VIPs in its configuration, and the nodes
+/// in its roster.
+pub(super) struct KnownTargets<'a> {
+    node: &'a NodeState,
+    vips: &'a [VipInstance],
+    /// The name of each backend with that of its service. Built at the first question about a backend.
+    backends: OnceCell<BTreeSet<(&'a str, &'a str)>>,
+}
+
+impl<'a> KnownTargets<'a> {
+    pub(super) fn new(node: &'a NodeState, vips: &'a [VipInstance]) -> Self {
+        Self {
+            node,
+            vips,
+            backends: OnceCell::new(),
+        }
+    }
+
+    pub(super) fn contains(&self, target: &OverrideTarget) -> bool {
+        let NodeState {
+            settings, roster, ..
+        } = self.node;
+        match target {
+            // An address can return to its name, for example after a restart of its server.
+            OverrideTarget::Backend { service, backend }
+            | OverrideTarget::Address {
+                service, backend, ..
+            } => self.backends().contains(&(backend, service)),
+            OverrideTarget::Everywhere { backend } => {
+                let next = self.backends().range((&**backend, "")..).next();
+                next.is_some_and(|(name, _)| name == backend)
+            }
+            OverrideTarget::Vip { vip } => self.vips.iter().any(|known| known.name() == vip),
+            OverrideTarget::Node { node: name } => {
+                *name == settings.name || roster.names().any(|known| known == name)
+            }
+        }
+    }
+
+    fn backends(&self) -> &BTreeSet<(&'a str, &'a str)> {
+        self.backends.get_or_init(|| {
+            let settings = &self.node.settings;
+            let enabled = settings.services.iter().flat_map(|service| {
+                (service.backends.iter()).map(|backend| (&*backend.name, &*service.name))
+            });
+            let disabled = settings.disabled_backends.iter();
+            let disabled = disabled.map(|(service, backend)| (&**backend, &**service));
+            enabled.chain(disabled).collect()
+        })
+    }
+}

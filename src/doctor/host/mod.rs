@@ -1,8 +1,0 @@
-//! The checks that need only this host.
-
-pub(super) mod access;
-pub(super) mod files;
-pub(super) mod interfaces;
-pub(super) mod kernel;
-pub(super) mod ports;
-pub(super) mod unit;

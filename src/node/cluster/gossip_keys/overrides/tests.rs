@@ -1,0 +1,258 @@
+//! Tests of the overrides in gossip.
+
+use std::time::Duration;
+
+use super::*;
+use chinthe_core::AdminState::{Drain, Maint, Ready};
+use chinthe_core::MAX_OVERRIDES;
+use chinthe_peers::gossip::STATE;
+
+const HA2: MemberId = MemberId(0xabc);
+const CLOCKS: ClusterClocks<'static> = ClusterClocks {
+    wall: 1_000_000_000_000,
+    now: Time::from_nanos(5_000_000_000),
+    ahead: &BTreeMap::new(),
+};
+
+fn backend(name: &str) -> OverrideTarget {
+    parse_backend(&format!("myweb/{name}")).unwrap()
+}
+
+fn entry(value: OverrideValue, lasting_ms: Option<u64>) -> Override {
+    let stamp = OverrideStamp {
+        milliseconds: CLOCKS.wall - 5,
+        writer: HA2,
+    };
+    Override {
+        expires_unix_ms: lasting_ms.map(|ms| CLOCKS.wall + ms),
+        expires_at: lasting_ms.map(|ms| CLOCKS.now + Duration::from_millis(ms)),
+        ..Override::new(value, stamp)
+    }
+}
+
+/// A node with its table and its values in gossip.
+#[derive(Default)]
+struct Publishing {
+    table: Overrides,
+    publisher: OverridePublisher,
+    values: Values,
+}
+
+impl Publishing {
+    fn set(&mut self, target: OverrideTarget, mut entry: Override) {
+        entry.stamp = self.table.next_stamp(CLOCKS.wall, HA2);
+        assert!(self.table.insert_if_newer(target, entry));
+    }
+
+    /// Returns the keys of the entries that have changed.
+    fn publish(&mut self, wall_clock: u64) -> Vec<String> {
+        let changes = self.publisher.changes(&self.table, CLOCKS.now, wall_clock);
+        self.values.extend(changes.clone());
+        let keys = changes.into_iter().map(|(key, _)| key);
+        keys.filter(|key| key.starts_with(ENTRY)).collect()
+    }
+}
+
+/// The overrides that a reader passes on, and whether it has the whole table.
+fn read(
+    reader: &mut OverrideReader,
+    values: &Values,
+    clocks: ClusterClocks<'_>,
+) -> (Vec<(OverrideTarget, Override)>, bool) {
+    let mut result = (Vec::new(), false);
+    for input in reader.read(HA2, &Arc::new(values.clone()), clocks) {
+        match input {
+            Input::Override { target, entry } => result.0.push((target, entry)),
+            _ => result.1 = true,
+        }
+    }
+    result
+}
+
+#[test]
+fn an_override_arrives_with_its_author_and_a_reason_in_any_script() {
+    let mut node = Publishing::default();
+    let maint = Override {
+        author: "alice".into(),
+        reason: "Größe \"prüfen\" 🙂".into(),
+        ..entry(OverrideValue::State(Maint), None)
+    };
+    node.set(backend("web1"), maint);
+    node.publish(CLOCKS.wall);
+    assert!(node.values.values().all(|value| value.is_ascii()));
+    let (received, is_whole) = read(&mut OverrideReader::default(), &node.values, CLOCKS);
+    assert!(is_whole && received.iter().map(|(a, b)| (a, b)).eq(node.table.iter()));
+}
+
+#[test]
+fn a_change_sends_one_entry_and_a_table_counts_only_when_all_its_parts_have_arrived() {
+    let mut node = Publishing::default();
+    let mut reader = OverrideReader::default();
+    for number in 0..MAX_OVERRIDES {
+        node.set(
+            backend(&format!("b{number}")),
+            entry(OverrideValue::State(Drain), None),
+        );
+    }
+    node.publish(CLOCKS.wall);
+    let mut part = node.values.clone();
+    part.remove("ov/7");
+    let mut count = |values: &Values| {
+        let (received, is_whole) = read(&mut reader, values, CLOCKS);
+        (received.len(), is_whole)
+    };
+    assert_eq!(count(&part), (MAX_OVERRIDES - 1, false));
+    assert_eq!(count(&node.values), (1, true));
+    assert_eq!(count(&node.values), (0, false));
+    node.set(backend("b500"), entry(OverrideValue::State(Ready), None));
+    assert_eq!(node.publish(CLOCKS.wall).len(), 1);
+    assert_eq!(count(&node.values), (1, true));
+
+    // The entry for all services replaces the other one, whose key stays empty.
+    node.set(
+        parse_backend("other/b1").unwrap(),
+        entry(OverrideValue::State(Drain), None),
+    );
+    node.publish(CLOCKS.wall);
+    assert_eq!(count(&node.values), (1, true));
+    node.set(
+        parse_backend("*/b1").unwrap(),
+        entry(OverrideValue::State(Ready), None),
+    );
+    assert_eq!(node.publish(CLOCKS.wall).len(), 2);
+    assert_eq!(count(&node.values), (1, true));
+}
+
+#[test]
+fn an_override_lasts_equally_long_on_nodes_whose_clocks_differ_or_step() {
+    let mut node = Publishing::default();
+    node.set(
+        backend("web1"),
+        entry(OverrideValue::State(Drain), Some(60_000)),
+    );
+    let later = CLOCKS.now + Duration::from_secs(10);
+    for ahead in [-3_600_000, 3_600_000] {
+        node.publisher.handle_clock_step();
+        node.publish(CLOCKS.wall.saturating_add_signed(ahead));
+        let mut reader = OverrideReader::default();
+        let (guessed, _) = read(&mut reader, &node.values, CLOCKS);
+        assert!(guessed[0].1.is_expiry_estimated);
+        let clocks = ClusterClocks {
+            wall: CLOCKS.wall + 10_000,
+            now: later,
+            ahead: &[(HA2, ahead)].into(),
+        };
+        let (exact, _) = read(&mut reader, &node.values, clocks);
+        assert!(
+            exact.iter().map(|(a, b)| (a, b)).eq(node.table.iter()),
+            "{ahead}"
+        );
+    }
+}
+
+#[test]
+fn version_0_7_gets_at_most_100_keys_and_has_room_for_a_drain_and_its_end() {
+    let mut node = Publishing::default();
+    for number in 0..MAX_OVERRIDES {
+        let weight = OverrideValue::Weight((number % 2 == 0).then_some(5));
+        node.set(backend(&format!("b{number}")), entry(weight, None));
+    }
+    for state in [Drain, Ready] {
+        node.set(
+            parse_node("ha1").unwrap(),
+            entry(OverrideValue::State(state), None),
+        );
+        node.publish(CLOCKS.wall);
+        let mut old = node.values.clone();
+        old.retain(|key, _| key.starts_with("adm/"));
+        assert_eq!(old.len(), 100);
+        old.insert(STATE.into(), "up".into());
+        let (received, is_whole) = read(&mut OverrideReader::default(), &old, CLOCKS);
+        let values: Vec<_> = received.iter().map(|(_, entry)| entry.value).collect();
+        assert!(!is_whole && values.contains(&OverrideValue::State(state)));
+        let weights = values
+            .iter()
+            .filter(|value| **value == OverrideValue::Weight(Some(5)));
+        assert_eq!(weights.count(), MAX_WEIGHTS_IN_0_7);
+    }
+}
+
+#[test]
+fn an_override_for_version_0_7_has_the_stored_text_and_parses_to_the_same_override() {
+    let mut stored = include_str!("../../../../../tests/versions/0.7.0/overrides.txt").lines();
+    let everywhere = parse_backend("*/web1").unwrap();
+    let vip = parse_vip("vi_1").unwrap();
+    let clocks = ClusterClocks {
+        wall: CLOCKS.wall - 3_600_000,
+        ahead: &[(HA2, 3_600_000)].into(),
+        ..CLOCKS
+    };
+    for (target, value, lasting_ms) in [
+        (backend("web1"), OverrideValue::State(Drain), None),
+        (
+            everywhere.clone(),
+            OverrideValue::State(Maint),
+            Some(1_800_000),
+        ),
+        (
+            parse_node("ha1").unwrap(),
+            OverrideValue::State(Ready),
+            None,
+        ),
+        (backend("web1"), OverrideValue::Weight(Some(256)), None),
+        (everywhere, OverrideValue::Weight(None), None),
+        (
+            vip.clone(),
+            OverrideValue::Holder(Some(MemberId(7))),
+            Some(1),
+        ),
+        (vip, OverrideValue::Holder(None), None),
+    ] {
+        let entry = entry(value, lasting_ms);
+        let with_author = Override {
+            author: "alice".into(),
+            ..entry.clone()
+        };
+        let text = previous_version::encode(&target, &with_author);
+        assert_eq!(Some(&*text), stored.next());
+        assert_eq!(
+            previous_version::parse(&text, clocks),
+            Some((target, entry))
+        );
+    }
+}
+
+#[test]
+fn invalid_overrides_are_ignored() {
+    let count = |target: &str, value: &str, stamp: u64| {
+        let entry =
+            format!(r#"{{"value":{value},"stamp":{{"milliseconds":{stamp},"writer":10}}}}"#);
+        let values = [
+            ("adm/0".into(), format!("[{target},{entry}]")),
+            (
+                "ov/0".into(),
+                format!(r#"{{"target":{target},"entry":{entry}}}"#),
+            ),
+        ];
+        read(&mut OverrideReader::default(), &values.into(), CLOCKS)
+            .0
+            .len()
+    };
+    let node = r#"{"Node":{"node":"ha1"}}"#;
+    let backend = r#"{"Backend":{"service":"a","backend":"b"}}"#;
+    let drain = r#"{"State":"drain"}"#;
+    assert_eq!(count(node, drain, 5), 2);
+    for (target, value, stamp) in [
+        (node, r#"{"State":"sleep"}"#, 5),
+        (node, r#"{"Weight":5}"#, 5),
+        (backend, r#"{"Holder":10}"#, 5),
+        (backend, r#"{"Weight":257}"#, 5),
+        (r#"{"Vip":{"vip":"vi_1"}}"#, drain, 5),
+        (r#"{"Backend":{"service":"a","backend":"b/c"}}"#, drain, 5),
+        (r#"{"Node":{"node":"a b"}}"#, drain, 5),
+        (r#"{"Everywhere":{"backend":"*"}}"#, drain, 5),
+        (node, drain, 999_999_999_999_999),
+    ] {
+        assert_eq!(count(target, value, stamp), 0, "{target} {value}");
+    }
+}

@@ -1,0 +1,125 @@
+//! The operators' commands that the control loop carries out: overrides and `forget`.
+
+use tokio::sync::oneshot;
+
+use super::{Driver, overrides};
+use crate::cluster::roster;
+use chinthe_config::{ErrorReport, duration_text};
+use chinthe_core::{Input, NodeInput, OverrideStamp, OverrideTarget};
+use chinthe_privileged::clock;
+use chinthe_report::admin::{OverrideRefused, OverrideRequest, OverrideResult, target_text};
+use chinthe_report::observe::overrides_of_target;
+use chinthe_report::telemetry::Event;
+use chinthe_wire::member_id;
+
+impl Driver {
+    /// Carries out the request of the operator `by`, whose trace is `span`.
+    pub(super) fn answer_override(
+        &mut self,
+        request: &OverrideRequest,
+        by: &str,
+        answer: oneshot::Sender<OverrideResult>,
+        span: &tracing::Span,
+    ) {
+        // The client has given up, so it doesn't expect the override any more.
+        if answer.is_closed() {
+            return;
+        }
+        let _span = tracing::info_span!(parent: span, "driver.said").entered();
+        match self.set_override(request, by) {
+            Ok((target, stamp)) => {
+                self.apply_operator_request();
+                let now = clock::now();
+                let revision = self.storage.store(self.core.overrides(), now);
+                let overrides = overrides_of_target(
+                    self.core.overrides(),
+                    self.core.roster(),
+                    &self.node.identity,
+                    &target,
+                    now,
+                );
+                self.commands.add(overrides, stamp, revision, answer, now);
+            }
+            // The send fails only if the admin client has disconnected.
+            Err(refused) => _ = answer.send(Err(refused)),
+        }
+    }
+
+    /// Validates and sets an operator's override, such as a drain or the move of a VIP. Returns its
+    /// backend, VIP or node, and the stamp of its last setting.
+    fn set_override(
+        &mut self,
+        request: &OverrideRequest,
+        by: &str,
+    ) -> Result<(OverrideTarget, OverrideStamp), OverrideRefused> {
+        let target = overrides::resolve_override_target(&self.core, &self.node, request)?;
+        let now = clock::now();
+        overrides::check_table_takes(&self.core, &self.node, &target, request, now)?;
+        overrides::check_drain_keeps_vips_served(&self.core, &self.node, request, now)?;
+        overrides::check_vip_move_can_succeed(&self.core, &self.node, &target, request, now)?;
+        let mut last = None;
+        for setting in &request.settings {
+            let entry = overrides::new_override(&self.core, &self.node, setting, request, by, now);
+            let stamp = *last.insert(entry.stamp);
+            let target = target.clone();
+            let name = target_text(&target);
+            self.record_input_in_core(Input::Command { target, entry }, now);
+            if !self.core.overrides().history().has_seen(stamp) {
+                return Err(OverrideRefused::TooMany);
+            }
+            Event::OverrideSet {
+                target: &name,
+                value: &setting.to_string(),
+                duration: &(request.duration).map_or_else(|| "until changed".into(), duration_text),
+                by,
+                reason: request.reason.as_deref(),
+            }
+            .emit();
+        }
+        Ok((target, last.expect("a valid request has a setting")))
+    }
+
+    /// Replies to each command whose override has reached the disk and the other nodes.
+    pub(super) fn answer_confirmed_commands(&mut self) {
+        let cluster = &self.network.cluster;
+        let name = &self.node.identity.name;
+        // At the time of the last decision, the roster has each dead member as dead.
+        let now = self.round.woke_at();
+        if (self.commands).is_any_finished(&self.core, cluster, &self.storage, name, now) {
+            // The client's next request for the status has to show what the nodes have confirmed.
+            self.publish_snapshot();
+            self.commands.send_replies();
+        }
+    }
+
+    /// Removes the dead node `name` from the list of the nodes that the cluster expects, at the
+    /// request of the operator `by`. Gossip passes the removal on to all nodes.
+    pub(super) fn forget_dead_node(&mut self, name: &str, by: &str) -> Result<(), ErrorReport> {
+        roster::validate_forget_request(self.core.roster(), &self.node, name)?;
+        self.handle_input(Input::Node(NodeInput::Forget(member_id(name))));
+        Event::MemberForgotten { member: name, by }.emit();
+        Ok(())
+    }
+
+    /// Replies to an operator's request, after it has taken effect.
+    pub(super) fn reply_to_operator<T>(&mut self, client: Option<oneshot::Sender<T>>, outcome: T) {
+        self.apply_operator_request();
+        // The send fails only if the admin client has disconnected. The log has the result.
+        let _ = client.map(|client| client.send(outcome));
+    }
+
+    /// Lets a request take effect without waiting for the next round: after the reply, no client may
+    /// reach a drained backend, and the status has to show the change.
+    fn apply_operator_request(&mut self) {
+        // It is safe to decide in the middle of a round, because the guard's reports and the peers'
+        // messages are read before the operators' requests.
+        self.core.decide(self.round.woke_at());
+        self.carry_out_core_outputs();
+        if self.services.has_outdated_pools {
+            self.services
+                .update_backend_pools(self.core.services(), &self.node);
+        }
+        self.log_state_changes();
+        self.publish_snapshot();
+    }
+}

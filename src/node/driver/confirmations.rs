@@ -1,0 +1,156 @@
+//! The commands whose overrides are set, and whose replies wait for the disk and the other nodes.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use crate::cluster::gossip_keys::{MAX_WEIGHTS_IN_0_7, is_known_to_0_7};
+use crate::cluster::state::ClusterState;
+use crate::storage::{Durability, SLOW_WRITE, Storage};
+use chinthe_config::Failure;
+use chinthe_core::{Core, Member, OverrideStamp, Time};
+use chinthe_report::admin::{
+    CONFIRMATION_TIMEOUT, OverrideList, OverrideRefused, OverrideReply, OverrideResult,
+};
+use chinthe_report::status::peer_from_config_entry;
+
+/// The admin server's limit of clients bounds their number.
+#[derive(Default)]
+pub(crate) struct PendingCommands(Vec<PendingCommand>);
+
+struct PendingCommand {
+    /// The overrides of the command's target.
+    overrides: OverrideList,
+    stamp: OverrideStamp,
+    /// The first revision of the stored overrides that has this one.
+    revision: u64,
+    since: Time,
+    result: Option<OverrideResult>,
+    answer: oneshot::Sender<OverrideResult>,
+}
+
+impl PendingCommands {
+    pub(super) fn add(
+        &mut self,
+        overrides: OverrideList,
+        stamp: OverrideStamp,
+        revision: u64,
+        answer: oneshot::Sender<OverrideResult>,
+        now: Time,
+    ) {
+        self.0.push(PendingCommand {
+            overrides,
+            stamp,
+            revision,
+            since: now,
+            result: None,
+            answer,
+        });
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Finds the result of each command that needn't wait any longer. `node` is this node's name.
+    pub(super) fn is_any_finished(
+        &mut self,
+        core: &Core,
+        cluster: &ClusterState,
+        storage: &Storage,
+        node: &str,
+        now: Time,
+    ) -> bool {
+        for command in &mut self.0 {
+            let waited = now.since(command.since);
+            let unconfirmed = core.members_without_override(command.stamp, now);
+            let (old, awaited): (Vec<_>, Vec<_>) = unconfirmed
+                .map(Member::name)
+                .partition(|name| cluster.has_version_0_7(name));
+            let durability = storage.durability(command.revision);
+            if !awaited.is_empty() {
+                let names = awaited.into_iter().map(str::to_owned).collect();
+                command.result = (waited >= CONFIRMATION_TIMEOUT)
+                    .then_some(Err(OverrideRefused::Unconfirmed(names)));
+            } else if durability != Durability::Pending || waited >= SLOW_WRITE {
+                let warnings = (disk_warning(durability, node, waited).into_iter())
+                    .chain(unreachable_warning(core))
+                    .chain(version_warning(core, &command.overrides, &old, now));
+                let warnings = warnings.collect();
+                command.result = Some(Ok(OverrideReply {
+                    overrides: std::mem::take(&mut command.overrides),
+                    warnings,
+                }));
+            }
+        }
+        self.0.iter().any(|command| command.result.is_some())
+    }
+
+    pub(super) fn send_replies(&mut self) {
+        for command in self.0.extract_if(.., |command| command.result.is_some()) {
+            // The send fails only if the admin client has disconnected.
+            let _ = command.result.map(|result| command.answer.send(result));
+        }
+    }
+}
+
+fn disk_warning(durability: Durability, node: &str, waited: Duration) -> Option<Failure> {
+    let cause = match durability {
+        Durability::Stored => return None,
+        Durability::Pending => format!("its disk has not answered for {} s", waited.as_secs()),
+        Durability::Failed(error) => error,
+    };
+    Some(Failure::new(
+        format!("the override applies, but is not stored on `{node}`: {cause}"),
+        "it can be lost if all nodes stop; `chinthe status` has the remedy",
+    ))
+}
+
+/// A silent node may be on the other side of a partition, with clients of its own.
+fn unreachable_warning(core: &Core) -> Option<Failure> {
+    let roster = core.roster();
+    let dead = roster
+        .nodes_expected_to_run()
+        .filter(|record| record.is_dead());
+    let unseen = roster
+        .unseen_configured_nodes()
+        .map(|named| peer_from_config_entry(named).name);
+    let dead: Vec<_> = dead
+        .map(|record| record.name.clone())
+        .chain(unseen)
+        .collect();
+    (!dead.is_empty()).then(|| {
+        Failure::new(
+            format!("the override has not reached `{}`", dead.join("`, `")),
+            "an unreachable node gets it when it returns; if that node still runs, it uses the earlier settings until then",
+        )
+    })
+}
+
+fn version_warning(core: &Core, set: &OverrideList, old: &[&str], now: Time) -> Option<Failure> {
+    if !old.is_empty()
+        && set
+            .entries
+            .iter()
+            .any(|entry| !is_known_to_0_7(&entry.target))
+    {
+        let message = format!(
+            "version 0.7.0 on `{}` ignores this override",
+            old.join("`, `")
+        );
+        return Some(Failure::new(message, "upgrade chinthe there"));
+    }
+    let in_force = core
+        .overrides()
+        .iter()
+        .filter(|(_, entry)| entry.is_in_force(now));
+    (!old.is_empty() && in_force.count() > MAX_WEIGHTS_IN_0_7).then(|| {
+        Failure::new(
+            format!(
+                "version 0.7.0 on `{}` applies only {MAX_WEIGHTS_IN_0_7} weights, and 100 overrides in all",
+                old.join("`, `")
+            ),
+            "upgrade chinthe there",
+        )
+    })
+}

@@ -1,0 +1,125 @@
+//! The place of the state directory, and the operations on one node's files in it.
+
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FlockOperation, flock};
+
+const DEFAULT_PATH: &str = "/var/lib/chinthe";
+/// No file that a node writes is larger.
+const MAX_FILE: u64 = 32 << 20;
+
+/// The files of one node. Their names have those of node and cluster, because several nodes can run on
+/// one machine.
+#[derive(Debug, Clone)]
+pub(crate) struct StateDirectory {
+    path: PathBuf,
+    prefix: String,
+}
+
+impl StateDirectory {
+    pub(super) fn new(path: PathBuf, node: &str, cluster: &str) -> Self {
+        Self {
+            path,
+            prefix: format!("{node}@{cluster}"),
+        }
+    }
+
+    /// The first directory of `$STATE_DIRECTORY`, which systemd sets, or else the default one.
+    pub(crate) fn from_environment(node: &str, cluster: &str) -> Self {
+        let paths = std::env::var_os("STATE_DIRECTORY").unwrap_or_default();
+        let first = std::env::split_paths(&paths).find(|path| !path.as_os_str().is_empty());
+        Self::new(first.unwrap_or_else(|| DEFAULT_PATH.into()), node, cluster)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Creates the directory, and gives it to the user and group that the daemon becomes. Another
+    /// directory than the default one changes only while it is empty: it may be `/tmp`.
+    pub(crate) fn provide(&self, owner: Option<(u32, u32)>) -> io::Result<()> {
+        match DirBuilder::new().mode(0o700).create(&self.path) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+        if self.path == Path::new(DEFAULT_PATH) || fs::read_dir(&self.path)?.next().is_none() {
+            let directory = File::open(&self.path)?;
+            let (user, group) = owner.unzip();
+            fchown(&directory, user, group)?;
+            directory.set_permissions(Permissions::from_mode(0o700))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn file(&self, name: &str) -> PathBuf {
+        self.path.join(format!("{}.{name}", self.prefix))
+    }
+
+    /// `None` if there is no such file, or no directory that this user may enter.
+    pub(super) fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        let path = self.file(name);
+        if path.symlink_metadata().is_err() {
+            return Ok(None);
+        }
+        let mut content = Vec::new();
+        let file = options().read(true).open(path)?;
+        file.take(MAX_FILE).read_to_end(&mut content)?;
+        Ok(Some(content))
+    }
+
+    /// Renames a damaged file, so that no write replaces it. Returns where it is now.
+    pub(super) fn set_aside(&self, name: &str) -> PathBuf {
+        let (file, aside) = (self.file(name), self.file(&format!("{name}.damaged")));
+        fs::rename(&file, &aside).map_or(file, |()| aside)
+    }
+
+    /// Waits until no other daemon of this node writes, such as the old one of an upgrade. The lock
+    /// lasts until the result is dropped.
+    pub(super) fn lock(&self) -> io::Result<File> {
+        let file = options().write(true).create(true).open(self.file("lock"))?;
+        flock(&file, FlockOperation::LockExclusive)?;
+        Ok(file)
+    }
+
+    /// Replaces a file. After a power cut at any moment it has the earlier or the new content.
+    pub(super) fn replace(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        let temporary = self.file("tmp");
+        let mut file = options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&temporary)?;
+        file.write_all(content)?;
+        file.sync_all()?;
+        fs::rename(temporary, self.file(name))?;
+        File::open(&self.path)?.sync_all()
+    }
+
+    /// Extends a file. A power cut can leave a part of `content`.
+    pub(super) fn append(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        let mut file = options().append(true).open(self.file(name))?;
+        file.write_all(content)?;
+        file.sync_data()
+    }
+}
+
+/// With these flags, a link or a named pipe in the place of a file is an error.
+fn options() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options
+        .mode(0o600)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
+    options
+}
+
+/// The error for a file whose format has another version than `expected`.
+pub(super) fn check_format(found: u32, expected: u32) -> io::Result<()> {
+    if found == expected {
+        return Ok(());
+    }
+    let message = format!("its format is {found}, and this version of chinthe reads {expected}");
+    Err(io::Error::other(message))
+}

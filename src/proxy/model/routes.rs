@@ -1,0 +1,41 @@
+//! The choice among the services of a listener, by a client's TLS server name.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::plan::ServiceIndex;
+use chinthe_config::{NameRoutes, name_keys_for};
+use chinthe_core::ServiceId;
+
+/// [`NameRoutes`] for the workers. A client keeps those of its arrival.
+#[derive(Debug, Default)]
+pub(crate) struct Routes {
+    names: HashMap<String, Option<ServiceIndex>>,
+    default: Option<ServiceIndex>,
+    /// Keeps the indexes from being given to other services.
+    _accepting: Vec<Arc<()>>,
+}
+
+impl Routes {
+    pub(crate) fn new(
+        routes: &NameRoutes,
+        index_of: impl Fn(ServiceId) -> Option<ServiceIndex>,
+        accepting: Vec<Arc<()>>,
+    ) -> Self {
+        let names = routes.names.iter();
+        Self {
+            names: names
+                .map(|(name, id)| (name.clone(), id.and_then(&index_of)))
+                .collect(),
+            default: routes.default.and_then(&index_of),
+            _accepting: accepting,
+        }
+    }
+
+    /// The service for a client with this name in lower case. `None` if the client gets a reset.
+    pub(crate) fn choose(&self, name: Option<&str>) -> Option<ServiceIndex> {
+        let mut keys = name.into_iter().flat_map(name_keys_for);
+        keys.find_map(|key| self.names.get(key).copied())
+            .unwrap_or(self.default)
+    }
+}

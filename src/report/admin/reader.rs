@@ -1,0 +1,169 @@
+//! What a client gets of the status and of the events.
+//!
+//! The output of a failed command can contain a password, for example in a traceback. Every local
+//! user can reach the TCP port, so only operators get that output. The others get the exit status.
+
+use serde_json::Value;
+
+use crate::status::{Problem, ProblemText, Status};
+use crate::telemetry::Record;
+use chinthe_core::{CheckFailure, CommandFailure};
+
+/// The words with which [`LastLines`](chinthe_core::LastLines) continues the text of a failure.
+/// Events and reasons arrive from other nodes as text, so the output is removed from the text.
+const OUTPUT: &str = ", output: ";
+
+/// The kind of client that reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reader {
+    /// A user of the Unix socket, or a client with the token.
+    Operator,
+    Other,
+}
+
+impl Reader {
+    pub(super) fn status(self, mut status: Status) -> Status {
+        if self == Self::Operator {
+            return status;
+        }
+        for problem in &mut status.problems {
+            remove_from_problem(problem, &status.node);
+        }
+        // Through JSON, so that no field is forgotten.
+        let mut json = serde_json::to_value(&status).expect("a status can be written as JSON");
+        if remove_from_texts(&mut json) {
+            serde_json::from_value(json).unwrap_or_default()
+        } else {
+            status
+        }
+    }
+
+    pub(super) fn event(self, mut record: Record) -> Record {
+        if self == Self::Other {
+            for value in record.fields.values_mut() {
+                remove_from_texts(value);
+            }
+        }
+        record
+    }
+}
+
+/// Words the problem again without the output, because its message continues with the other nodes
+/// that have it.
+fn remove_from_problem(problem: &mut ProblemText, asked: &str) {
+    for other in &mut problem.also {
+        remove_from_problem(other, asked);
+    }
+    let Some(details) = &mut problem.details else {
+        return;
+    };
+    match details {
+        Problem::CheckFails {
+            failure: Some(failure),
+            ..
+        }
+        | Problem::BackendDown {
+            failure: Some(CheckFailure::Command(failure)),
+            ..
+        }
+        | Problem::BackendUnavailable {
+            failure: CheckFailure::Command(failure),
+            ..
+        }
+        | Problem::ReplicaSilent {
+            failure: CheckFailure::Command(failure),
+            ..
+        } => {
+            remove_from_failure(failure);
+        }
+        Problem::NotifyFailed { reason: text, .. } | Problem::ReloadRefused { error: text } => {
+            remove_from_text(text);
+        }
+        _ => {}
+    }
+    if problem.message.contains(OUTPUT) {
+        problem.message = details
+            .describe_shared(problem.nodes.clone(), asked)
+            .message;
+    }
+    // A kind that is not listed above loses its details, and later the end of its message.
+    if problem.message.contains(OUTPUT) {
+        problem.details = None;
+    }
+}
+
+fn remove_from_failure(failure: &mut CommandFailure) {
+    match failure {
+        CommandFailure::Status(_, output)
+        | CommandFailure::Signal(_, output)
+        | CommandFailure::Timeout(output) => output.0.clear(),
+        CommandFailure::Server(failure) => {
+            if let CheckFailure::Command(failure) = &mut **failure {
+                remove_from_failure(failure);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Returns whether any text had an output.
+fn remove_from_texts(json: &mut Value) -> bool {
+    let remove = |found, value| remove_from_texts(value) || found;
+    match json {
+        Value::String(text) => remove_from_text(text),
+        Value::Array(values) => values.iter_mut().fold(false, remove),
+        Value::Object(fields) => fields.values_mut().fold(false, remove),
+        Value::Null | Value::Bool(_) | Value::Number(_) => false,
+    }
+}
+
+fn remove_from_text(text: &mut String) -> bool {
+    let start = text.find(OUTPUT);
+    text.truncate(start.unwrap_or(text.len()));
+    start.is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use chinthe_core::LastLines;
+
+    use super::*;
+    use crate::status::{Checked, tests::pair};
+
+    fn failure() -> CommandFailure {
+        CommandFailure::Status(7, LastLines("password, output: password".into()))
+    }
+
+    #[test]
+    fn other_readers_get_the_exit_status_and_the_nodes_but_no_output() {
+        let mut status = pair();
+        let nodes = vec!["ha1".to_owned(), "ha2".to_owned()];
+        let check = Problem::CheckFails {
+            check: "db".into(),
+            checked: Checked::Command,
+            failure: Some(failure()),
+            passes_only_on_holder: false,
+        };
+        let notify = Problem::NotifyFailed {
+            vip: "vi_1".into(),
+            reason: failure().to_string(),
+        };
+        let mut problem = check.describe_shared(nodes.clone(), "ha1");
+        problem.also.push(notify.describe_shared(nodes, "ha1"));
+        status.problems = vec![problem];
+        status.services[0].backends[0].reason = Some(failure().to_string());
+        assert_eq!(Reader::Operator.status(status.clone()), status);
+
+        let shown = Reader::Other.status(status);
+        assert!(!format!("{shown:?}").contains("password"), "{shown:?}");
+        for report in shown.problems[0].reports() {
+            let message = &report.message;
+            assert!(
+                message.ends_with("exit status 7 (the same on `ha2`)"),
+                "{message}"
+            );
+        }
+        let reason = &shown.services[0].backends[0].reason;
+        assert_eq!(reason.as_deref(), Some("exit status 7"));
+    }
+}

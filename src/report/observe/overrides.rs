@@ -1,0 +1,144 @@
+//! The operators' overrides in the status and in the API.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+
+use super::members::timestamp_from_unix_ms;
+use crate::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
+use crate::status::{self, Snapshot, member_name};
+use chinthe_config::Identity;
+use chinthe_core::{
+    Override, OverrideKind, OverrideTarget, OverrideValue, Overrides, Roster, Time,
+};
+
+/// The overrides that have an effect, or whose target only another node's file has.
+pub(super) fn override_statuses(snapshot: &Snapshot) -> Vec<status::Override> {
+    let Snapshot {
+        core, node, now, ..
+    } = snapshot;
+    let all = &core.overrides.all;
+    let mut in_force: Vec<_> = all
+        .iter()
+        .filter(|(_, entry)| entry.is_in_force(*now))
+        .collect();
+    in_force.retain(|(target, entry)| match target {
+        _ if core.overrides.unknown_targets.contains(*target) => true,
+        OverrideTarget::Everywhere { backend } => {
+            let exceptions: BTreeSet<_> = all
+                .exceptions(target, entry.value.kind())
+                .map(|(target, _)| target)
+                .collect();
+            exceptions.is_empty()
+                || node.config.services.iter().any(|service| {
+                    let target = OverrideTarget::Backend {
+                        service: service.name.clone(),
+                        backend: backend.clone(),
+                    };
+                    service.backends.iter().any(|known| known.name == *backend)
+                        && !exceptions.contains(&target)
+                })
+        }
+        OverrideTarget::Vip { vip } => node
+            .config
+            .vips
+            .iter()
+            .any(|known| known.elected_as() == vip),
+        OverrideTarget::Backend { .. }
+        | OverrideTarget::Address { .. }
+        | OverrideTarget::Node { .. } => true,
+    });
+    let entries = in_force.into_iter();
+    entries
+        .map(|found| override_status(override_entry(found, &core.cluster.roster, &node.identity)))
+        .collect()
+}
+
+/// The document of `/api/v1/administration`: every operator override that has not expired.
+pub fn list_overrides(
+    overrides: &Overrides,
+    roster: &Roster,
+    identity: &Identity,
+    now: Time,
+) -> OverrideList {
+    list_unexpired(overrides.iter(), roster, identity, now)
+}
+
+/// The overrides that decide about `target`, for the reply to a command. One for `*/BACKEND` is left
+/// out of its own list if a service has replaced it, because it no longer applies to all.
+pub fn overrides_of_target(
+    overrides: &Overrides,
+    roster: &Roster,
+    identity: &Identity,
+    target: &OverrideTarget,
+    now: Time,
+) -> OverrideList {
+    let deciding = [
+        OverrideKind::State,
+        OverrideKind::Weight,
+        OverrideKind::Holder,
+    ]
+    .into_iter()
+    .filter(|kind| overrides.exceptions(target, *kind).next().is_none())
+    .filter_map(|kind| overrides.deciding(target, kind));
+    let mut deciding: Vec<_> = deciding.collect();
+    deciding.sort_by_key(|(target, _)| *target);
+    list_unexpired(deciding.into_iter(), roster, identity, now)
+}
+
+fn list_unexpired<'a>(
+    overrides: impl Iterator<Item = (&'a OverrideTarget, &'a Override)>,
+    roster: &Roster,
+    identity: &Identity,
+    now: Time,
+) -> OverrideList {
+    let unexpired = overrides.filter(|(_, entry)| {
+        !entry.is_tombstone() && entry.expires_at.is_none_or(|ends| now < ends)
+    });
+    let entries = unexpired.map(|found| override_entry(found, roster, identity));
+    OverrideList {
+        entries: entries.collect(),
+    }
+}
+
+/// An override with names instead of ids.
+pub fn override_entry(
+    (target, entry): (&OverrideTarget, &Override),
+    roster: &Roster,
+    identity: &Identity,
+) -> OverrideEntry {
+    let text = |text: &String| (!text.is_empty()).then(|| text.clone());
+    OverrideEntry {
+        target: target.clone(),
+        setting: match entry.value {
+            OverrideValue::State(state) => OverrideSetting::State(state),
+            OverrideValue::Weight(weight) => OverrideSetting::Weight(weight),
+            OverrideValue::Holder(holder) => {
+                OverrideSetting::Holder(holder.map(|id| member_name(roster, identity, id)))
+            }
+        },
+        // Another node's clock can be so wrong that the time is out of range.
+        since: timestamp_from_unix_ms(entry.stamp.milliseconds).unwrap_or(Timestamp::MAX),
+        expires: entry
+            .expires_unix_ms
+            .map(|ms| timestamp_from_unix_ms(ms).unwrap_or(Timestamp::MAX)),
+        by: member_name(roster, identity, entry.stamp.writer),
+        author: text(&entry.author),
+        reason: text(&entry.reason),
+    }
+}
+
+fn override_status(entry: OverrideEntry) -> status::Override {
+    let setting = match &entry.setting {
+        OverrideSetting::Holder(Some(node)) => format!("moved to {node}"),
+        other => other.to_string(),
+    };
+    status::Override {
+        target: target_text(&entry.target),
+        setting,
+        until: entry.expires,
+        by: entry.by,
+        author: entry.author,
+        reason: entry.reason,
+    }
+}
