@@ -81,7 +81,7 @@ fn the_crate_with_privileges_depends_on_no_http_tls_or_gossip() {
 
 #[test]
 fn the_core_and_the_election_depend_only_on_libraries_without_io() {
-    let allowed = ["chinthe-election", "serde", "strum"]
+    let allowed = ["chinthe-election", "ipnet", "serde", "strum"]
         .map(str::to_owned)
         .into();
     for package in ["chinthe-core", "chinthe-election"] {

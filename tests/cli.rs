@@ -136,6 +136,7 @@ impl Daemon for TestDaemon {
         _operator: String,
     ) -> oneshot::Receiver<OverrideResult> {
         let entry = |setting| OverrideEntry {
+            close_after: None,
             target: request.target.clone(),
             setting,
             since: "2026-11-22T10:00:00Z".parse().expect("a valid timestamp"),
@@ -149,6 +150,7 @@ impl Daemon for TestDaemon {
         answer(
             if parse_backend("myweb/web1").is_ok_and(|known| known == request.target) {
                 Ok(OverrideReply {
+                    ended: None,
                     overrides: OverrideList {
                         entries: request.settings.iter().cloned().map(entry).collect(),
                     },

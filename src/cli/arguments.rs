@@ -105,14 +105,41 @@ Examples:
   chinthe status --watch
   chinthe status --json --admin http://192.168.56.22:7781")]
     Status(StatusArguments),
-    /// List the open TCP connections of a node's proxy
+    /// Show who uses the services, and who is refused
     #[command(after_help = "\
-The oldest come first. UDP sessions, and connections that the kernel forwards, are not listed.
+For each service it has the 20 addresses with the most open connections, the 20 with the most new ones in the last minute, and the 20 that were refused last, on all nodes.
+
+Examples:
+  chinthe clients
+  chinthe clients myweb --json
+  chinthe clients --client 192.0.2.7")]
+    Clients(ClientsArguments),
+    /// List the open connections of all nodes
+    #[command(after_help = "\
+The oldest come first, 20,000 at most. SEEN AS has the address and port from which the backend sees a connection. UDP sessions are listed, and connections that the kernel forwards are not.
 
 Examples:
   chinthe connections
-  chinthe connections myweb --json")]
+  chinthe connections myweb --backend web1 --json
+  chinthe connections --client 192.0.2.0/24")]
     Connections(ConnectionsArguments),
+    /// Refuse a client on all nodes, and end its connections
+    #[command(after_help = "\
+It acts in the proxy, and doesn't apply to `forward = \"kernel\"` and `local_ports`. With `accept_proxy`, the address in the header counts. \
+A network that has all present clients of a service needs `--force`.
+
+Examples:
+  chinthe block 192.0.2.7 --for 1h --reason 'holds all places'
+  chinthe block 192.0.2.0/24 myweb")]
+    Block(BlockArguments),
+    /// End a block
+    #[command(after_help = "\
+Without a service, it also ends the blocks of that address or network in single services.
+
+Examples:
+  chinthe unblock 192.0.2.7
+  chinthe unblock 192.0.2.0/24 myweb")]
+    Unblock(BlockArguments),
     /// Show for each node why it holds a VIP or doesn't
     #[command(after_help = "\
 The holder comes first, then the candidates in the order in which they would take over.
@@ -141,7 +168,7 @@ Exit status: 0 done, 1 refused, or a VIP has not moved; then the node stays drai
 
 Examples:
   chinthe drain myweb/web1 --for 30m
-  chinthe drain myweb/web1 --wait
+  chinthe drain myweb/web1 --wait --close-after 2m
   chinthe drain --node ha1 --wait")]
     Drain(DrainArguments),
     /// Like drain, and stop the health checks of the backend
@@ -441,15 +468,42 @@ pub(super) struct StatusArguments {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ConnectionsArguments {
+pub(super) struct ClientsArguments {
     /// Name of the service; all services without it
     #[arg(value_name = "SERVICE")]
     pub(super) service: Option<String>,
+    /// Only the clients with this address, or from this network
+    #[arg(long, value_name = "ADDRESS-or-NETWORK")]
+    pub(super) client: Option<String>,
+    /// Only the clients of this node
+    #[arg(long, value_name = "NODE")]
+    pub(super) node: Option<String>,
     /// Print the list as JSON
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
     pub(super) target: TargetArguments,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ConnectionsArguments {
+    /// Only the connections to the backends with this name
+    #[arg(long, value_name = "BACKEND")]
+    pub(super) backend: Option<String>,
+    #[command(flatten)]
+    pub(super) common: ClientsArguments,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct BlockArguments {
+    /// The client's address, or a network such as `192.0.2.0/24`
+    #[arg(value_name = "ADDRESS-or-NETWORK")]
+    pub(super) client: String,
+    /// Name of the service; all services without it
+    #[arg(value_name = "SERVICE")]
+    pub(super) service: Option<String>,
+    #[command(flatten)]
+    pub(super) common: OverrideArguments,
 }
 
 #[derive(Debug, Args)]
@@ -519,6 +573,9 @@ pub(super) struct DrainArguments {
     /// Return only when the open connections of the backend or the node have ended
     #[arg(long)]
     pub(super) wait: bool,
+    /// Reset the backend's remaining connections after this time, such as `2m`, within 3 seconds
+    #[arg(long, value_name = "DURATION", conflicts_with = "node")]
+    pub(super) close_after: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -604,11 +661,11 @@ pub(super) struct OverrideArguments {
     /// Why you make the change; status, page and events show it
     #[arg(long, value_name = "TEXT")]
     pub(super) reason: Option<String>,
-    /// Also if a timed change replaces one without an end, or if a VIP would not be served without a
-    /// drained node
+    /// Also if a timed change replaces one without an end, if a VIP would not be served without a
+    /// drained node, or if a block has all clients of a service
     #[arg(long)]
     pub(super) force: bool,
-    /// Print the overrides of the backend, node or VIP as JSON, and all other text to standard error
+    /// Print the overrides of the backend, node, VIP or client as JSON, and all other text to standard error
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]

@@ -3,14 +3,18 @@
 use clap::Command;
 
 /// The heading and the commands of each group.
-const GROUPS: [(&str, &[&str]); 6] = [
+const GROUPS: [(&str, &[&str]); 7] = [
     (
         "Try it, and set up a node",
         &["lab", "init", "doctor", "run"],
     ),
     (
         "See what the cluster does",
-        &["status", "explain", "events", "connections"],
+        &["status", "explain", "events"],
+    ),
+    (
+        "Find and stop clients",
+        &["clients", "connections", "block", "unblock"],
     ),
     (
         "Move traffic, for example for maintenance",

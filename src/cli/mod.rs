@@ -5,7 +5,7 @@ mod admin_target;
 mod adopt;
 mod arguments;
 mod check;
-mod connections;
+mod clients;
 mod doctor;
 mod events;
 mod explain;
@@ -101,7 +101,10 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Adopt(arguments) => adopt::run(arguments)?,
         Command::Lab(arguments) => return Ok(run_lab(arguments)),
         Command::Status(arguments) => return status::run(&arguments),
-        Command::Connections(arguments) => connections::run(&arguments)?,
+        Command::Connections(arguments) => clients::connections(&arguments)?,
+        Command::Clients(arguments) => clients::clients(&arguments)?,
+        Command::Block(arguments) => overrides::block(true, &arguments)?,
+        Command::Unblock(arguments) => overrides::block(false, &arguments)?,
         Command::Explain(arguments) => explain::run(&arguments)?,
         Command::Events(arguments) => events::run(&arguments)?,
         Command::Drain(arguments) => overrides::drain(AdminState::Drain, &arguments)?,

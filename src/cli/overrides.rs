@@ -1,23 +1,24 @@
-//! `chinthe drain`, `maint`, `ready`, `weight` and `move`: set operator overrides.
+//! `chinthe drain`, `maint`, `ready`, `weight`, `move`, `block` and `unblock`: set operator overrides.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::admin_target;
 use super::arguments::{
-    DrainArguments, MoveArguments, OverrideArguments, ReadyArguments, StateArguments,
-    WeightArguments,
+    BlockArguments, DrainArguments, MoveArguments, OverrideArguments, ReadyArguments,
+    StateArguments, WeightArguments,
 };
 use super::pool_address::{
     complete_address, has_address_stayed_up, named_addresses, warn_of_addresses_out_of_service,
 };
 use super::vip_move::{ANSWER_TIMEOUT, TextOutput, await_goal, report_connections};
 use crate::output::{print, print_error, print_report, warning_text};
-use chinthe_config::{ErrorReport, Failure};
+use chinthe_config::{ErrorReport, Failure, parse_network};
 use chinthe_core::{AdminState, OverrideTarget};
 use chinthe_report::admin::{
-    self, AdminServer, OverrideEntry, OverrideRequest, OverrideSetting, parse_backend, parse_node,
-    parse_override_duration, parse_reason, parse_vip, target_text,
+    self, AdminServer, OverrideEntry, OverrideRequest, OverrideSetting, parse_backend,
+    parse_client, parse_close_after, parse_node, parse_override_duration, parse_reason, parse_vip,
+    target_text,
 };
 use chinthe_report::status::goal::Goal;
 use chinthe_report::status::{Backend, Endpoint, MemberState, ProblemKind, Status, Verdict};
@@ -43,7 +44,18 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
     };
     let name = complete_address(arguments.state.backend.as_deref(), &target)?;
     let name = name.as_str();
-    set_state(state, name, &arguments.state)?;
+    let close_after = (arguments
+        .close_after
+        .as_deref()
+        .map(parse_close_after)
+        .transpose())
+    .map_err(|error| {
+        Failure::new(
+            format!("`--close-after`: {error}"),
+            "use a duration such as `30s` or `2m`",
+        )
+    })?;
+    set_state(state, close_after, name, &arguments.state)?;
     let say = text_output(&arguments.state.common);
     let Some(node) = &arguments.state.node else {
         let (_, status) = admin::fetch_status(&target)?;
@@ -207,11 +219,11 @@ pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
     let name = complete_address(arguments.state.backend.as_deref(), &target)?;
     let name = name.as_str();
     if arguments.state.backend.is_none() {
-        return set_state(AdminState::Ready, name, &arguments.state);
+        return set_state(AdminState::Ready, None, name, &arguments.state);
     }
     let (_, before) = admin::fetch_status(&target)?;
     let was_out = named_backends(&before, name).all(|backend| backend.admin != AdminState::Ready);
-    set_state(AdminState::Ready, name, &arguments.state)?;
+    set_state(AdminState::Ready, None, name, &arguments.state)?;
     named_backends(&before, name).for_each(warn_of_addresses_out_of_service);
     if !arguments.wait {
         return Ok(());
@@ -280,7 +292,12 @@ fn text_output(arguments: &OverrideArguments) -> TextOutput {
 }
 
 /// `name` is the backend or the address, unless the arguments have a node.
-fn set_state(state: AdminState, name: &str, arguments: &StateArguments) -> Result<(), ErrorReport> {
+fn set_state(
+    state: AdminState,
+    close_after: Option<Duration>,
+    name: &str,
+    arguments: &StateArguments,
+) -> Result<(), ErrorReport> {
     let target = match &arguments.node {
         Some(node) => parse_node(node),
         None if parse_node(name).is_ok() => {
@@ -299,6 +316,7 @@ fn set_state(state: AdminState, name: &str, arguments: &StateArguments) -> Resul
     set(
         target,
         OverrideSetting::State(state),
+        close_after,
         goal,
         &arguments.common,
     )
@@ -310,6 +328,7 @@ pub(super) fn set_weight(arguments: &WeightArguments) -> Result<(), ErrorReport>
     set(
         parse_backend(&complete_address(Some(&arguments.backend), &target)?),
         setting,
+        None,
         None,
         &arguments.common,
     )
@@ -327,7 +346,21 @@ pub(super) fn move_vip(arguments: &MoveArguments) -> Result<(), ErrorReport> {
     set(
         parse_vip(&arguments.vip),
         setting,
+        None,
         Some(goal),
+        &arguments.common,
+    )
+}
+
+pub(super) fn block(is_blocked: bool, arguments: &BlockArguments) -> Result<(), ErrorReport> {
+    // This error has a hint of its own.
+    parse_network(&arguments.client)?;
+    let target = parse_client(&arguments.client, arguments.service.as_deref());
+    set(
+        target,
+        OverrideSetting::Blocked(is_blocked),
+        None,
+        None,
         &arguments.common,
     )
 }
@@ -336,6 +369,7 @@ pub(super) fn move_vip(arguments: &MoveArguments) -> Result<(), ErrorReport> {
 fn set(
     target: Result<OverrideTarget, String>,
     setting: OverrideSetting,
+    close_after: Option<Duration>,
     goal: Option<Goal>,
     arguments: &OverrideArguments,
 ) -> Result<(), ErrorReport> {
@@ -362,6 +396,7 @@ fn set(
         target,
         settings: vec![setting],
         duration,
+        close_after,
         force: arguments.force,
         reason,
     };
@@ -378,6 +413,9 @@ fn set(
         print(&format!("{json}\n"))?;
     } else {
         print(&summary(&request.target, &reply.overrides.entries))?;
+        if let Some(ended) = reply.ended {
+            print(&format!("connections ended: {ended}\n"))?;
+        }
     }
     for warning in &reply.warnings {
         print_error(&warning_text(warning));
@@ -417,8 +455,8 @@ fn warn_of_other_file(status: &Status, vip: &str, destination: &str) {
 /// All overrides of the target in one line.
 fn summary(target: &OverrideTarget, overrides: &[OverrideEntry]) -> String {
     let text = |entry: &OverrideEntry| match entry.expires {
-        Some(expires) => format!("{} until {expires:.0}", entry.setting),
-        None => entry.setting.to_string(),
+        Some(expires) => format!("{} until {expires:.0}", entry.setting_text()),
+        None => entry.setting_text(),
     };
     let settings: Vec<String> = overrides.iter().map(text).collect();
     format!("{}: {}\n", target_text(target), settings.join(", "))
@@ -433,6 +471,7 @@ mod tests {
         let timestamp = |text: &str| text.parse().expect("a valid timestamp");
         let target = parse_backend("myweb/web1").expect("a valid backend");
         let entry = |setting, expires| OverrideEntry {
+            close_after: None,
             target: target.clone(),
             setting,
             since: timestamp("2026-11-22T10:00:00.123Z"),

@@ -55,6 +55,7 @@ pub use self::errors::{
 };
 pub use self::file::{
     accepts, duration_text, is_interface, is_name, parse_duration, parse_endpoint, parse_listen,
+    parse_network,
 };
 pub use self::host::identity::identify;
 pub use self::host::interfaces::interface_setting;

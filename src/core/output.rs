@@ -57,8 +57,8 @@ pub enum Output {
     /// Let the guard test by ARP or ND whether it reaches this machine on a VIP's network. Another
     /// node reaches it, so it is a useful test of this node's connectivity.
     TryNeighbour { vip: VipId, address: IpAddr },
-    /// The usable addresses of the backends, or their weights in the load balancing, have changed.
-    /// So the proxy needs the new pools.
+    /// The usable addresses of the backends, or their weights in the load balancing, have changed,
+    /// or the [orders for clients](crate::Services::client_orders). So the proxy needs the new ones.
     PoolsChanged,
     /// This node's shares of the backends' cluster-wide `max_connections` have changed. The proxy
     /// needs the new [`backend_shares`](crate::Core::backend_shares).

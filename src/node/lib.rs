@@ -26,6 +26,7 @@
 //! | `storage` | the state directory |
 //! | `services` | the proxy's listeners, the forwarder, path checks, draining |
 //! | `observe` | the log lines, counters and snapshots of the control loop; the timeline |
+//! | `clients` | the questions about clients to all nodes, and their answers |
 //! | `background` | the thread for admin server, signals and reloads; the inbox of the control loop |
 //! | `driver` | the control loop |
 //! | `start` | the process from its start to its end |
@@ -45,6 +46,8 @@ mod storage;
 mod services;
 
 mod observe;
+
+mod clients;
 
 mod background;
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use mio::{Poll, Waker};
 use socket2::Socket;
 
+use crate::clients::refusals::Refusal;
 use crate::context::admission::NodeLimits;
 use crate::context::service_table::{Reservation, ServiceTable};
 use crate::context::{AcceptedClient, WorkerConfig, WorkerContext, WorkerShared};
@@ -23,12 +24,12 @@ use crate::model::report::ProxyReport;
 use crate::ports::SourcePorts;
 use crate::ports::range::PortRange;
 use crate::socket::token::EventSource;
-use crate::tcp::listing::Listing;
 use crate::udp::session;
 use crate::worker::Worker;
 use crate::worker::inbox::{WorkerCount, WorkerInbox, is_closed};
-use chinthe_config as config;
-use chinthe_core::{BackendId, BackendLoads, BackendShares, Pools, ServiceId, Time};
+use crate::worker::scan::Task;
+use chinthe_config::{self as config, IpNet};
+use chinthe_core::{BackendId, BackendLoads, BackendShares, ClientOrders, Pools, ServiceId, Time};
 
 /// The listeners that change together with a [`Plan`].
 #[derive(Debug, Default)]
@@ -208,7 +209,11 @@ impl Proxy {
     /// Admits clients, after [`receive_connections`](crate::receive_connections) has ended.
     pub fn resume(&self) {
         self.set_paused(false);
-        self.notify_all(|inbox| inbox.calls.push(Box::new(Worker::resume)));
+        self.notify_all(|inbox| {
+            inbox.calls.push(Box::new(Worker::resume));
+            // An order may have arrived before the connection that it concerns.
+            inbox.scans.push(Task::FollowOrders);
+        });
     }
 
     pub(crate) fn set_paused(&self, is_paused: bool) {
@@ -295,18 +300,50 @@ impl Proxy {
         ConnectionCount(self.workers.iter().map(count).collect())
     }
 
-    /// The open TCP connections of one service, or of all. The channel closes when all workers have
-    /// sent theirs.
-    pub fn list_connections(&self, service: Option<ServiceId>) -> mpsc::Receiver<OpenConnection> {
-        let (sender, connections) = mpsc::channel();
-        let index = service.and_then(|service| self.service_table().index_of(service));
-        if service.is_none() || index.is_some() {
-            for worker in &self.workers {
-                let listing = Listing::new(index, sender.clone(), Arc::clone(&worker.waker));
-                worker.notify(|inbox| inbox.listings.push(listing));
-            }
+    /// Sets which clients the proxy blocks, and which connections it closes.
+    pub fn set_client_orders(&self, orders: &Arc<ClientOrders>) {
+        let mut table = self.service_table();
+        if table.orders.orders != *orders {
+            table.orders = Arc::new(table.orders.successor(Arc::clone(orders)));
+            self.notify_all(|inbox| {
+                inbox.orders = Some(Arc::clone(&table.orders));
+                inbox.scans.push(Task::FollowOrders);
+            });
         }
+    }
+
+    /// Waits until the workers have followed the present orders. Returns how many connections the
+    /// block of this network and service has ended, or `None` after `timeout`.
+    pub fn count_ended(
+        &self,
+        network: IpNet,
+        service: Option<ServiceId>,
+        timeout: Duration,
+    ) -> Option<u64> {
+        let (sender, ended) = mpsc::channel();
+        self.notify_all(|inbox| inbox.scans.push(Task::Barrier(sender.clone())));
+        drop(sender);
+        (ended.recv_timeout(timeout) == Err(mpsc::RecvTimeoutError::Disconnected))
+            .then(|| self.service_table().orders.count_ended(network, service))
+    }
+
+    /// The open TCP connections and UDP sessions. The channel closes when all workers have sent theirs.
+    pub fn list_connections(&self) -> mpsc::Receiver<OpenConnection> {
+        let (sender, connections) = mpsc::channel();
+        self.notify_all(|inbox| inbox.scans.push(Task::List(sender.clone())));
         connections
+    }
+
+    /// For each worker, how many connections the clients have begun in the last minute. An address can
+    /// occur several times. Of thousands of addresses only the busy ones are counted in full.
+    pub fn count_arrivals(&self) -> Vec<mpsc::Receiver<Vec<(ServiceId, IpAddr, u32)>>> {
+        let count = |number| self.call_worker(number, |worker| worker.arrivals());
+        (0..self.workers.len()).map(count).collect()
+    }
+
+    /// The addresses that each service has refused last.
+    pub fn refusals(&self) -> Vec<(ServiceId, Vec<Refusal>)> {
+        self.service_table().refusals()
     }
 
     /// All counters since the start, summed over the workers.

@@ -30,8 +30,8 @@
 //!
 //! Workers get immutable plans and pools, and write counters that others read. They share the
 //! limits and their queues, so the number of workers changes only the speed. A connection takes a
-//! lock only if clients wait at one of its limits, if its service has limits per source, or if its
-//! backend is so busy that source ports are reused.
+//! lock only if clients wait at one of its limits, if its service has limits per source, if it is
+//! refused, or if its backend is so busy that source ports are reused.
 //!
 //! # Modules
 //!
@@ -43,6 +43,7 @@
 //! | `socket` | listeners, connects, datagrams, and the transfer of bytes |
 //! | `ports` | the source ports of connections to backends |
 //! | `limits` | the limits of the node, of a service, of a backend and of a source |
+//! | `clients` | who has connected lately, who was refused, and who is blocked |
 //! | `counters` | the counters of each worker, and their sums |
 //! | `balance` | the choice of a backend |
 //! | `context` | what the connections and sessions of one worker share |
@@ -59,6 +60,8 @@ mod socket;
 mod ports;
 
 mod limits;
+
+mod clients;
 
 mod counters;
 
@@ -81,6 +84,7 @@ mod tests;
 
 pub use balance::pools::turns;
 pub use chinthe_core::{Pool, PoolTarget, Pools};
+pub use clients::refusals::Refusal;
 pub use context::AcceptedClient;
 pub use control::{ConnectWatch, ConnectionCount, Listeners, Proxy};
 pub use counters::by_variant::Counts;

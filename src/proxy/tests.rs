@@ -1,5 +1,6 @@
 //! Tests of the proxy with real sockets on the loopback interface.
 
+mod clients;
 mod connect_failures;
 mod connection_log;
 mod distribution;

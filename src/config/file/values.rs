@@ -394,6 +394,11 @@ fn with_prefix(text: &str, least: u8, hint: &str) -> Result<(IpAddr, Option<u8>)
     }
 }
 
+/// Reads a client's address, or a network such as `10.0.0.0/8`. The result has no host bits.
+pub fn parse_network(text: &str) -> Result<IpNet, Failure> {
+    Ok(crate::model::canonical_network(network(text)?).trunc())
+}
+
 fn network(text: &str) -> Result<IpNet, Failure> {
     let (ip, prefix) = with_prefix(text, 0, "write it like 10.0.0.0/8 or 192.168.56.21")?;
     Ok(prefix.map_or(ip.into(), |prefix| IpNet::new_assert(ip, prefix)))

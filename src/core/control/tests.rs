@@ -1,5 +1,6 @@
 //! Reloads and new daemons, on a node without peers.
 
+mod client_orders;
 mod draining;
 mod limits;
 mod notify;

@@ -1,6 +1,7 @@
 //! The effect of the operators' overrides on this node: when they are applied, when one ends, and
 //! which nodes have them.
 
+mod client_orders;
 mod orphans;
 mod restored;
 
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::restored::RestoredOverrides;
 
+use self::client_orders::{ClosingTimes, client_orders};
 use self::orphans::{ARRIVAL_DELAY, KnownTargets, OrphanedOverrides};
 use crate::local::NodeState;
 use crate::model::{
@@ -30,6 +32,7 @@ pub(crate) struct OverrideSchedule {
     apply_at: Option<Time>,
     /// The timed overrides that were in force when the overrides were last applied.
     timers: BTreeSet<OverrideStamp>,
+    closing: ClosingTimes,
     orphans: OrphanedOverrides,
     restored: RestoredOverrides,
     /// The time of the first override that an operator has set on this daemon.
@@ -45,6 +48,7 @@ pub(crate) struct SavedOverrideSchedule {
     history: OverrideHistory,
     restored: RestoredOverrides,
     restored_orphans: BTreeSet<OverrideStamp>,
+    closing: ClosingTimes,
 }
 
 /// The overrides at one moment, as plain values for reports.
@@ -155,6 +159,7 @@ impl OverrideSchedule {
             history: node.overrides.history.clone(),
             restored_orphans: self.orphans.restored.clone(),
             restored: self.restored,
+            closing: self.closing.clone(),
         }
     }
 
@@ -173,6 +178,7 @@ impl OverrideSchedule {
             }
         }
         self.restored = saved.restored;
+        self.closing.clone_from(&saved.closing);
         self.orphans.restored.clone_from(&saved.restored_orphans);
     }
 
@@ -223,7 +229,11 @@ impl OverrideSchedule {
                 .push(Output::OverridesChanged { command: None });
         }
         self.orphans.refresh(node, vips, now + ARRIVAL_DELAY);
-        self.apply_at = node.overrides.deadline(now);
+        self.closing.update(&node.overrides, now);
+        let deadlines = [node.overrides.deadline(now), self.closing.deadline(now)];
+        self.apply_at = deadlines.into_iter().flatten().min();
+        let orders = client_orders(&node.overrides, &self.closing, &node.settings.services, now);
+        node.services.set_client_orders(orders, around.effects);
         around.effects.wake_all_vips();
         node.apply_overrides(now, around.effects);
         vips.apply_moves(&node.context(now));

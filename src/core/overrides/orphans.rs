@@ -170,6 +170,18 @@ impl<'a> KnownTargets<'a> {
                 let next = self.backends().range((&**backend, "")..).next();
                 next.is_some_and(|(name, _)| name == backend)
             }
+            OverrideTarget::Client { service, .. } => service.as_ref().is_none_or(|name| {
+                let disabled = settings
+                    .disabled_backends
+                    .iter()
+                    .map(|(service, _)| service);
+                let mut services = settings
+                    .services
+                    .iter()
+                    .map(|one| &one.name)
+                    .chain(disabled);
+                services.any(|known| known == name)
+            }),
             OverrideTarget::Vip { vip } => self.vips.iter().any(|known| known.name() == vip),
             OverrideTarget::Node { node: name } => {
                 *name == settings.name || roster.names().any(|known| known == name)

@@ -14,8 +14,8 @@ use super::{
 };
 use crate::model::{
     AddressOverrides, AgentAdvice, BackendId, BackendLoads, BackendSet, CheckFailure, CheckId,
-    CheckSettings, CommandFailure, EndpointId, MemberId, Overrides, ResolvedAddress, ServiceId,
-    ServiceSettings, Settings, Time, Tracked, Verdict, VerdictChange, VipSettings,
+    CheckSettings, ClientOrders, CommandFailure, EndpointId, MemberId, Overrides, ResolvedAddress,
+    ServiceId, ServiceSettings, Settings, Time, Tracked, Verdict, VerdictChange, VipSettings,
 };
 use crate::output::{Effects, Output};
 
@@ -38,6 +38,8 @@ pub struct Services {
     /// The next update orders an immediate health check of all backends.
     #[serde(skip)]
     is_check_due: bool,
+    #[serde(skip)]
+    client_orders: Arc<ClientOrders>,
 }
 
 /// An index: the position of each service in the list, and for each backend the positions of its
@@ -486,6 +488,18 @@ impl Services {
     pub(crate) fn start_sweep(&mut self, effects: &mut Effects) {
         self.list.iter_mut().for_each(Service::start_sweep);
         self.check_backends_now(|_| true, effects);
+    }
+
+    /// Which clients the proxy blocks, and which connections it closes. They change together with the pools.
+    pub fn client_orders(&self) -> &Arc<ClientOrders> {
+        &self.client_orders
+    }
+
+    pub(crate) fn set_client_orders(&mut self, orders: ClientOrders, effects: &mut Effects) {
+        if *self.client_orders != orders {
+            self.client_orders = Arc::new(orders);
+            effects.push(Output::PoolsChanged);
+        }
     }
 
     pub(crate) fn apply_overrides(

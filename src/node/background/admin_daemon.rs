@@ -9,33 +9,32 @@ use tokio::sync::{oneshot, watch};
 
 use crate::background::inbox::{DriverNotification, InboxSender};
 use crate::background::{ReloadRequest, ReloadRequestSender};
+use crate::clients::ClusterClients;
 use crate::cluster::roster::scrape_targets;
 use crate::observe::observer::StatusObserver;
 use crate::upgrade::Requester;
-use chinthe_config::{Access, Config, ErrorReport};
+use chinthe_config::{Access, ErrorReport};
+use chinthe_core::OverrideTarget;
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
-use chinthe_proxy::OpenConnection;
 use chinthe_report::admin::{
-    AdoptRequest, AdoptResult, Daemon, EventLog, OverrideList, OverrideRequest, OverrideResult,
-    ReloadResult, ReloadScope, RequestCounts,
+    AdoptRequest, AdoptResult, Daemon, EventLog, Listed, OverrideList, OverrideRequest,
+    OverrideResult, OverrideSetting, ReloadResult, ReloadScope, RequestCounts,
 };
 use chinthe_report::observe::list_overrides;
 use chinthe_report::status::Snapshot;
-use chinthe_report::status::{Connection, ProxyConnections, Service, Status, Summary};
+use chinthe_report::status::{ClientFilter, ClientList, ConnectionList, Status, Summary};
 use chinthe_report::telemetry::{
     DaemonCounters, Event, MetricsFormat, TAKEOVER_EVENTS, Tracing, log,
 };
-use chinthe_wire::service_id;
 
-/// How long a request for the list of connections waits for a reply from a proxy worker.
-const WORKER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A status request reuses a snapshot of the node's state that is younger than this, so that a
 /// flood of requests can't keep the control loop busy.
 const FRESH: Duration = Duration::from_millis(5);
 
 pub(crate) struct AdminDaemon {
     pub(crate) observer: Arc<StatusObserver>,
+    pub(crate) clients: ClusterClients,
     pub(crate) driver: InboxSender,
     pub(crate) reload_requests: ReloadRequestSender,
     pub(crate) launcher: Arc<Launcher>,
@@ -100,25 +99,14 @@ impl Daemon for AdminDaemon {
             .render(format, &self.observer.build_status(&latest), &daemon)
     }
 
-    fn connections(&self, service: Option<String>) -> oneshot::Receiver<ProxyConnections> {
-        let (answer, result) = oneshot::channel();
-        let Some((proxy, latest)) = self
-            .observer
-            .proxy
-            .upgrade()
-            .zip(self.observer.latest_snapshot())
-        else {
-            return result;
-        };
-        let open = proxy.list_connections(service.as_deref().map(service_id));
-        let mut services = self.observer.build_status(&latest).services;
-        services.retain(|known| service.as_ref().is_none_or(|name| known.name == *name));
-        tokio::task::spawn_blocking(move || {
-            let open = std::iter::from_fn(move || open.recv_timeout(WORKER_TIMEOUT).ok());
-            let config = &latest.snapshot.node.config;
-            let _ = answer.send(build_connection_list(open, config, &services));
-        });
-        result
+    fn connections(&self, filter: ClientFilter) -> oneshot::Receiver<Listed<ConnectionList>> {
+        let clients = self.clients.clone();
+        spawn(async { Some(clients.connections(filter).await) })
+    }
+
+    fn clients(&self, filter: ClientFilter) -> oneshot::Receiver<Listed<ClientList>> {
+        let clients = self.clients.clone();
+        spawn(async { Some(clients.clients(filter).await) })
     }
 
     fn scrape_targets(&self) -> BTreeMap<String, String> {
@@ -153,17 +141,45 @@ impl Daemon for AdminDaemon {
         operator: String,
     ) -> oneshot::Receiver<OverrideResult> {
         let span = tracing::Span::current();
-        self.driver
-            .send_request(|answer| DriverNotification::SetOverride {
+        let block = match (&request.target, &request.settings[..]) {
+            (OverrideTarget::Client { network, service }, [OverrideSetting::Blocked(true)]) => {
+                Some((*network, service.clone()))
+            }
+            _ => None,
+        };
+        let (driver, clients, force) = (self.driver.clone(), self.clients.clone(), request.force);
+        let set = move || {
+            driver.send_request(|answer| DriverNotification::SetOverride {
                 request,
                 operator,
                 answer,
                 span,
             })
+        };
+        let Some((network, service)) = block else {
+            return set();
+        };
+        spawn(async move {
+            if !force
+                && let Err(refused) = clients
+                    .check_block_leaves_clients(network, service.clone())
+                    .await
+            {
+                return Some(Err(refused));
+            }
+            let mut result = set().await.ok()?;
+            if let Ok(reply) = &mut result {
+                let (ended, warning) = clients.count_ended(network, service).await;
+                reply.ended = Some(ended);
+                reply.warnings.extend(warning);
+            }
+            Some(result)
+        })
     }
 
     fn reload(&self, operator: String, scope: ReloadScope) -> oneshot::Receiver<ReloadResult> {
-        let (answer, result) = oneshot::channel();
+        let before = self.observer.latest_snapshot();
+        let (answer, result) = oneshot::channel::<ReloadResult>();
         let requester = Requester {
             by: operator,
             answer: Some(answer),
@@ -181,7 +197,17 @@ impl Daemon for AdminDaemon {
                 is_tried,
             },
         });
-        result
+        let clients = self.clients.clone();
+        spawn(async move {
+            let mut result = result.await.ok()?;
+            if let (Ok(reloaded), Some(before)) = (&mut result, before) {
+                let config = &before.snapshot.node.config;
+                reloaded
+                    .warnings
+                    .extend(clients.warn_of_denied_connections(config).await);
+            }
+            Some(result)
+        })
     }
 
     fn record_refusal(&self, error: String) {
@@ -189,14 +215,8 @@ impl Daemon for AdminDaemon {
     }
 
     fn baseline(&self) -> oneshot::Receiver<serde_json::Value> {
-        let (answer, result) = oneshot::channel();
         let baseline = self.driver.send_request(DriverNotification::Baseline);
-        tokio::spawn(async move {
-            if let Ok(Ok(json)) = baseline.await.map(serde_json::to_value) {
-                let _ = answer.send(json);
-            }
-        });
-        result
+        spawn(async { serde_json::to_value(baseline.await.ok()?).ok() })
     }
 
     fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult> {
@@ -249,46 +269,16 @@ impl Daemon for AdminDaemon {
     }
 }
 
-/// Lists at most `ProxyConnections::MAX` of the `open` connections, oldest first, with the names of
-/// their services and backends.
-fn build_connection_list(
-    mut open: impl Iterator<Item = OpenConnection>,
-    config: &Config,
-    services: &[Service],
-) -> ProxyConnections {
-    let names: BTreeMap<_, _> = config
-        .services
-        .iter()
-        .map(|service| (service.id, &service.name))
-        .collect();
-    let backends = config.services.iter().flat_map(|service| &service.backends);
-    let backends: BTreeMap<_, _> = backends
-        .map(|backend| (backend.id, &backend.name))
-        .collect();
-    let connections = open
-        .by_ref()
-        .take(ProxyConnections::MAX)
-        .map(|open| Connection {
-            service: names.get(&open.service).copied().cloned(),
-            client: open.client,
-            backend: open
-                .backend
-                .and_then(|(id, _)| backends.get(&id).copied().cloned()),
-            backend_address: open.backend.map(|(_, address)| address),
-            age_ms: open.age.as_millis() as u64,
-            bytes_in: open.bytes.received,
-            bytes_out: open.bytes.sent,
-        });
-    let mut connections: Vec<_> = connections.collect();
-    connections.sort_by_key(|connection| std::cmp::Reverse(connection.age_ms));
-    let truncated = connections.len() == ProxyConnections::MAX && open.next().is_some();
-    let not_relayed = services.iter().filter(|service| !service.is_relayed);
-    ProxyConnections {
-        connections,
-        truncated,
-        not_relayed: not_relayed.map(|service| service.connections_active).sum(),
-        elsewhere: services.iter().fold(0, |sum, service| {
-            service.connections_elsewhere.saturating_add(sum)
-        }),
-    }
+/// Runs `work` beside the server, for as long as a client waits for its result.
+fn spawn<T: Send + 'static>(
+    work: impl Future<Output = Option<T>> + Send + 'static,
+) -> oneshot::Receiver<T> {
+    let (mut answer, result) = oneshot::channel();
+    tokio::spawn(async move {
+        tokio::select! {
+            done = work => drop(done.map(|value| answer.send(value))),
+            () = answer.closed() => {}
+        }
+    });
+    result
 }

@@ -336,6 +336,7 @@ mod tests {
         let send_request = || {
             let target = chinthe_core::OverrideTarget::Node { node: "ha1".into() };
             let request = OverrideRequest {
+                close_after: None,
                 reason: None,
                 force: false,
                 target,

@@ -2,13 +2,17 @@
 
 use tokio::sync::oneshot;
 
-use super::{Driver, overrides};
+use super::{Driver, client_orders, overrides};
 use crate::cluster::roster;
-use chinthe_config::{ErrorReport, duration_text};
+use chinthe_config::{ErrorReport, Failure, duration_text};
 use chinthe_core::{Input, NodeInput, OverrideStamp, OverrideTarget};
 use chinthe_privileged::clock;
-use chinthe_report::admin::{OverrideRefused, OverrideRequest, OverrideResult, target_text};
+use chinthe_report::admin::{
+    OverrideRefused, OverrideReply, OverrideRequest, OverrideResult, OverrideSetting, network_text,
+    target_text,
+};
 use chinthe_report::observe::overrides_of_target;
+use chinthe_report::status::list;
 use chinthe_report::telemetry::Event;
 use chinthe_wire::member_id;
 
@@ -27,7 +31,7 @@ impl Driver {
         }
         let _span = tracing::info_span!(parent: span, "driver.said").entered();
         match self.set_override(request, by) {
-            Ok((target, stamp)) => {
+            Ok((target, stamp, warning)) => {
                 self.apply_operator_request();
                 let now = clock::now();
                 let revision = self.storage.store(self.core.overrides(), now);
@@ -38,7 +42,12 @@ impl Driver {
                     &target,
                     now,
                 );
-                self.commands.add(overrides, stamp, revision, answer, now);
+                let reply = OverrideReply {
+                    overrides,
+                    ended: None,
+                    warnings: Vec::from_iter(warning),
+                };
+                self.commands.add(reply, stamp, revision, answer, now);
             }
             // The send fails only if the admin client has disconnected.
             Err(refused) => _ = answer.send(Err(refused)),
@@ -46,14 +55,16 @@ impl Driver {
     }
 
     /// Validates and sets an operator's override, such as a drain or the move of a VIP. Returns its
-    /// backend, VIP or node, and the stamp of its last setting.
+    /// target, the stamp of its last setting, and a warning.
     fn set_override(
         &mut self,
         request: &OverrideRequest,
         by: &str,
-    ) -> Result<(OverrideTarget, OverrideStamp), OverrideRefused> {
+    ) -> Result<(OverrideTarget, OverrideStamp, Option<Failure>), OverrideRefused> {
         let target = overrides::resolve_override_target(&self.core, &self.node, request)?;
         let now = clock::now();
+        let warning =
+            client_orders::check_effect(&self.node.config, self.core.overrides(), request, now)?;
         overrides::check_table_takes(&self.core, &self.node, &target, request, now)?;
         overrides::check_drain_keeps_vips_served(&self.core, &self.node, request, now)?;
         overrides::check_vip_move_can_succeed(&self.core, &self.node, &target, request, now)?;
@@ -61,22 +72,21 @@ impl Driver {
         for setting in &request.settings {
             let entry = overrides::new_override(&self.core, &self.node, setting, request, by, now);
             let stamp = *last.insert(entry.stamp);
-            let target = target.clone();
-            let name = target_text(&target);
-            self.record_input_in_core(Input::Command { target, entry }, now);
+            let command = Input::Command {
+                target: target.clone(),
+                entry,
+            };
+            self.record_input_in_core(command, now);
             if !self.core.overrides().history().has_seen(stamp) {
-                return Err(OverrideRefused::TooMany);
+                return Err(overrides::too_many(&target));
             }
-            Event::OverrideSet {
-                target: &name,
-                value: &setting.to_string(),
-                duration: &(request.duration).map_or_else(|| "until changed".into(), duration_text),
-                by,
-                reason: request.reason.as_deref(),
-            }
-            .emit();
+            log_override(&target, setting, request, by);
         }
-        Ok((target, last.expect("a valid request has a setting")))
+        Ok((
+            target,
+            last.expect("a valid request has a setting"),
+            warning,
+        ))
     }
 
     /// Replies to each command whose override has reached the disk and the other nodes.
@@ -121,5 +131,45 @@ impl Driver {
         }
         self.log_state_changes();
         self.publish_snapshot();
+    }
+}
+
+fn log_override(
+    target: &OverrideTarget,
+    setting: &OverrideSetting,
+    request: &OverrideRequest,
+    by: &str,
+) {
+    let duration = &(request.duration).map_or_else(|| "until changed".into(), duration_text);
+    let reason = request.reason.as_deref();
+    let OverrideTarget::Client { network, service } = target else {
+        let close_after = list(", close after ", request.close_after.map(duration_text), "");
+        return Event::OverrideSet {
+            target: &target_text(target),
+            value: &format!("{setting}{close_after}"),
+            duration,
+            by,
+            reason,
+        }
+        .emit();
+    };
+    let (client, service) = (&network_text(network), service.as_deref());
+    if *setting == OverrideSetting::Blocked(true) {
+        Event::ClientBlocked {
+            client,
+            service,
+            duration,
+            by,
+            reason,
+        }
+        .emit();
+    } else {
+        Event::ClientUnblocked {
+            client,
+            service,
+            by: Some(by),
+            reason,
+        }
+        .emit();
     }
 }

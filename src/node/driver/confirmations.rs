@@ -19,8 +19,8 @@ use chinthe_report::status::peer_from_config_entry;
 pub(crate) struct PendingCommands(Vec<PendingCommand>);
 
 struct PendingCommand {
-    /// The overrides of the command's target.
-    overrides: OverrideList,
+    /// The reply, without the warnings about the disk and the other nodes.
+    reply: OverrideReply,
     stamp: OverrideStamp,
     /// The first revision of the stored overrides that has this one.
     revision: u64,
@@ -32,14 +32,14 @@ struct PendingCommand {
 impl PendingCommands {
     pub(super) fn add(
         &mut self,
-        overrides: OverrideList,
+        reply: OverrideReply,
         stamp: OverrideStamp,
         revision: u64,
         answer: oneshot::Sender<OverrideResult>,
         now: Time,
     ) {
         self.0.push(PendingCommand {
-            overrides,
+            reply,
             stamp,
             revision,
             since: now,
@@ -73,14 +73,12 @@ impl PendingCommands {
                 command.result = (waited >= CONFIRMATION_TIMEOUT)
                     .then_some(Err(OverrideRefused::Unconfirmed(names)));
             } else if durability != Durability::Pending || waited >= SLOW_WRITE {
+                let mut reply = std::mem::take(&mut command.reply);
                 let warnings = (disk_warning(durability, node, waited).into_iter())
                     .chain(unreachable_warning(core))
-                    .chain(version_warning(core, &command.overrides, &old, now));
-                let warnings = warnings.collect();
-                command.result = Some(Ok(OverrideReply {
-                    overrides: std::mem::take(&mut command.overrides),
-                    warnings,
-                }));
+                    .chain(version_warning(core, &reply.overrides, &old, now));
+                reply.warnings.extend(warnings);
+                command.result = Some(Ok(reply));
             }
         }
         self.0.iter().any(|command| command.result.is_some())
@@ -140,10 +138,17 @@ fn version_warning(core: &Core, set: &OverrideList, old: &[&str], now: Time) -> 
         );
         return Some(Failure::new(message, "upgrade chinthe there"));
     }
+    if !old.is_empty() && set.entries.iter().any(|entry| entry.close_after.is_some()) {
+        let message = format!(
+            "version 0.7.0 on `{}` closes no connection",
+            old.join("`, `")
+        );
+        return Some(Failure::new(message, "upgrade chinthe there"));
+    }
     let in_force = core
         .overrides()
         .iter()
-        .filter(|(_, entry)| entry.is_in_force(now));
+        .filter(|(target, entry)| is_known_to_0_7(target) && entry.is_in_force(now));
     (!old.is_empty() && in_force.count() > MAX_WEIGHTS_IN_0_7).then(|| {
         Failure::new(
             format!(

@@ -23,6 +23,7 @@
 //!
 //! `commands.rs`, `reload.rs` and `upgrade/` have the procedures that involve several parts.
 
+mod client_orders;
 mod commands;
 pub(crate) mod confirmations;
 pub(crate) mod health;

@@ -345,10 +345,11 @@ impl ClusterNetwork {
                 report.failovers.cluster_started = self.cluster.started;
                 return Ok(inputs);
             }
-            gossip::Report::Events {
+            gossip::Report::Message {
                 member,
                 from,
                 message,
+                ..
             } => {
                 // The events can't be ordered without the offset. A later request gets them again.
                 if let Some(ahead) = self.clock_offsets.estimated_offset(member) {

@@ -1,12 +1,11 @@
 //! The validation and creation of the overrides that an operator sets on this node. An override is
 //! a manual setting such as the drain of a backend or node, or the move of a VIP.
 
-use std::collections::BTreeSet;
-
 use crate::cluster::clock_offsets::wall_clock_unix_ms;
 
 use crate::setup::Node;
-use chinthe_config::{Vip, did_you_mean};
+use crate::setup::errors::find_name;
+use chinthe_config::Vip;
 use chinthe_core::{
     AdminState, Core, MemberId, MoveRefusal, Override, OverrideTarget, OverrideValue, Time,
 };
@@ -59,7 +58,7 @@ pub(super) fn check_table_takes(
 ) -> Result<(), OverrideRefused> {
     let values: Vec<_> = request.settings.iter().map(OverrideValue::from).collect();
     if !core.overrides().has_room_for(target, &values, now) {
-        return Err(OverrideRefused::TooMany);
+        return Err(too_many(target));
     }
     let mut replaced = (values.iter())
         .filter(|_| request.duration.is_some() && !request.force)
@@ -83,6 +82,14 @@ pub(super) fn check_table_takes(
         ),
         may_pass: false,
     })
+}
+
+pub(super) const fn too_many(target: &OverrideTarget) -> OverrideRefused {
+    if target.is_client() {
+        OverrideRefused::TooManyBlocks
+    } else {
+        OverrideRefused::TooMany
+    }
 }
 
 /// Refuses a request to drain a node if a VIP would not be served without that node and the nodes
@@ -243,6 +250,7 @@ pub(super) fn new_override(
         expires_at: duration.map(|duration| now + duration),
         author: by.to_owned(),
         reason: request.reason.clone().unwrap_or_default(),
+        close_after: (request.close_after).filter(|_| matches!(setting, OverrideSetting::State(_))),
         ..Override::new(setting.into(), stamp)
     }
 }
@@ -286,6 +294,13 @@ fn check_target_exists(
             let backends = services.iter().flat_map(|service| &service.backends);
             check_name_is_known("backend", backend, backends.map(|backend| &*backend.name))
         }
+        OverrideTarget::Client { service, .. } => service.as_ref().map_or(Ok(()), |name| {
+            check_name_is_known(
+                "service",
+                name,
+                services.iter().map(|service| &*service.name),
+            )
+        }),
         OverrideTarget::Vip { vip } => {
             check_name_is_known("VIP", vip, config.vips.iter().map(|vip| &*vip.name))
         }
@@ -351,15 +366,7 @@ fn check_name_is_known<'n>(
     name: &str,
     known: impl Iterator<Item = &'n str>,
 ) -> Result<(), OverrideRefused> {
-    let known: BTreeSet<&str> = known.collect();
-    if known.contains(name) {
-        return Ok(());
-    }
-    let similar = did_you_mean(name, known).map(|similar| format!(": did you mean `{similar}`?"));
-    Err(OverrideRefused::UnknownTarget(format!(
-        "there is no {kind} called `{name}`{}",
-        similar.unwrap_or_default()
-    )))
+    find_name(kind, name, known).map_err(OverrideRefused::UnknownTarget)
 }
 
 #[cfg(test)]
@@ -378,6 +385,7 @@ mod tests {
         };
         let settings = vec![OverrideSetting::State(AdminState::Drain)];
         let request = OverrideRequest {
+            close_after: None,
             force: false,
             target,
             settings,

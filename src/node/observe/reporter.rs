@@ -18,12 +18,12 @@ use crate::services::cuts::Cut;
 use crate::setup::Node;
 use chinthe_core::guard::{Report, VipOrder};
 use chinthe_core::{
-    Holders, MemberId, NodeObservation, Output, OverrideValue, Roster, Service, Services, Time,
-    Verdict, VipId, VipInstance, VipState, Vips,
+    Holders, MemberId, NodeObservation, Output, OverrideTarget, OverrideValue, Roster, Service,
+    Services, Time, Verdict, VipId, VipInstance, VipState, Vips,
 };
 use chinthe_privileged::clock;
 use chinthe_proxy::Proxy;
-use chinthe_report::admin::{OverrideSetting, ReloadResult, target_text};
+use chinthe_report::admin::{OverrideSetting, ReloadResult, network_text, target_text};
 use chinthe_report::status::{Incidents, Summary};
 use chinthe_report::telemetry::{Event, Metrics, Tracing, milliseconds};
 
@@ -154,15 +154,7 @@ impl Reporter {
             Output::OverridesChanged {
                 command: Some(stamp),
             } => self.measure_override_propagation(stamp, own),
-            Output::OverrideExpired { ref target, value } => Event::OverrideExpired {
-                target: &target_text(target),
-                value: &match value {
-                    OverrideValue::State(state) => state.as_str().to_owned(),
-                    OverrideValue::Weight(weight) => OverrideSetting::Weight(weight).to_string(),
-                    OverrideValue::Holder(_) => "move".to_owned(),
-                },
-            }
-            .emit(),
+            Output::OverrideExpired { ref target, value } => log_expiry(target, value),
             _ => {}
         }
     }
@@ -319,4 +311,25 @@ impl Reporter {
         }
         has_changed
     }
+}
+
+fn log_expiry(target: &OverrideTarget, value: OverrideValue) {
+    if let OverrideTarget::Client { network, service } = target {
+        return Event::ClientUnblocked {
+            client: &network_text(network),
+            service: service.as_deref(),
+            by: None,
+            reason: None,
+        }
+        .emit();
+    }
+    Event::OverrideExpired {
+        target: &target_text(target),
+        value: &match value {
+            OverrideValue::State(state) => state.as_str().to_owned(),
+            OverrideValue::Weight(weight) => OverrideSetting::Weight(weight).to_string(),
+            OverrideValue::Holder(_) | OverrideValue::Blocked(_) => "move".to_owned(),
+        },
+    }
+    .emit();
 }

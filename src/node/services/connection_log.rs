@@ -132,7 +132,7 @@ fn write_records_until_closed(
 fn log_line_fields<'a>(
     record: &'a ConnectionRecord,
     backend: Option<&'a str>,
-) -> [(&'static str, Option<Field<'a>>); 11] {
+) -> [(&'static str, Option<Field<'a>>); 12] {
     let time = |duration| Field::Number(milliseconds(duration));
     [
         ("service", Some(Field::Text(&record.service.name))),
@@ -152,6 +152,13 @@ fn log_line_fields<'a>(
         ("sent_bytes", Some(Field::Count(record.bytes.sent))),
         ("retries", Some(Field::Count(record.retries.into()))),
         ("end", Some(Field::Text(record.end.as_str()))),
+        (
+            "seen_as",
+            record
+                .served
+                .and_then(|served| served.seen_as)
+                .map(Field::Address),
+        ),
     ]
 }
 
@@ -211,8 +218,10 @@ fn haproxy_termination_state(record: &ConnectionRecord) -> &'static str {
         CloseReason::BackendDown => "DD",
         CloseReason::BackendReturned => "UD",
         CloseReason::Evicted => "RD",
-        CloseReason::Cut if record.served.is_some() => "KD",
-        CloseReason::Cut => "KC",
+        CloseReason::Cut | CloseReason::Blocked | CloseReason::Drained => match record.served {
+            Some(_) => "KD",
+            None => "KC",
+        },
         CloseReason::Rejected(Rejection::ClientGone) => "CC",
         CloseReason::Rejected(Rejection::NoBackend) => "SC",
         CloseReason::Rejected(Rejection::BackendFull) => "sQ",
@@ -220,6 +229,7 @@ fn haproxy_termination_state(record: &ConnectionRecord) -> &'static str {
         CloseReason::Rejected(
             Rejection::SourceLimit
             | Rejection::NotAllowed
+            | Rejection::Blocked
             | Rejection::ProxyHeader
             | Rejection::ServerName,
         ) => "PR",
@@ -240,6 +250,7 @@ mod tests {
             service: Arc::new((&config.services[0]).into()),
             client: Some("192.0.2.7:50123".parse().expect("an address")),
             served: Some(Served {
+                seen_as: "10.0.0.1:43732".parse().ok(),
                 backend: chinthe_wire::backend_id("web", "web1"),
                 address: "10.0.0.3:80".parse().expect("an address"),
                 waited: Duration::from_millis(2),
@@ -285,7 +296,8 @@ mod tests {
         assert_eq!(
             format!("connection {}", fields.join(" ")),
             "connection service=\"web\" client=\"192.0.2.7:50123\" backend=\"web1\" address=\"10.0.0.3:80\" \
-             wait_ms=2.0 connect_ms=1.0 duration_ms=1500.0 received_bytes=70 sent_bytes=212 retries=1 end=\"closed\""
+             wait_ms=2.0 connect_ms=1.0 duration_ms=1500.0 received_bytes=70 sent_bytes=212 retries=1 end=\"closed\" \
+             seen_as=\"10.0.0.1:43732\""
         );
     }
 

@@ -287,6 +287,7 @@ impl Services {
         let started_at = clock::now();
         let pools = backends.pools();
         self.old_daemons.send_backend_pools(&pools);
+        self.proxy.set_client_orders(backends.client_orders());
         self.proxy.set_pools(pools);
         self.forwarding
             .recompute_desired_state(backends, &node.config, &node.identity.name);

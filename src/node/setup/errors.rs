@@ -37,3 +37,21 @@ pub(crate) fn launcher_config_read_error(error: &io::Error) -> Failure {
         "`chinthe run` may wait for a disk; try again",
     )
 }
+
+/// The error says that an operator has given an unknown name, and proposes a similar one.
+pub(crate) fn find_name<'n>(
+    kind: &str,
+    name: &str,
+    known: impl Iterator<Item = &'n str>,
+) -> Result<(), String> {
+    let known: std::collections::BTreeSet<&str> = known.collect();
+    if known.contains(name) {
+        return Ok(());
+    }
+    let similar = chinthe_config::did_you_mean(name, known);
+    let similar = similar.map(|similar| format!(": did you mean `{similar}`?"));
+    Err(format!(
+        "there is no {kind} called `{name}`{}",
+        similar.unwrap_or_default()
+    ))
+}

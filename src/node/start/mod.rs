@@ -16,6 +16,7 @@ use self::prepare::{PreparedStart, drop_privileges_error, open_sockets_and_start
 use crate::background::admin_daemon::AdminDaemon;
 use crate::background::inbox::{DriverNotification, driver_inbox_channel};
 use crate::background::{self, BackgroundTaskInputs, BackgroundThread};
+use crate::clients::{ClusterClients, Exchange};
 use crate::cluster::adoption::KeepalivedAdoption;
 use crate::cluster::clock_offsets::{ClockStepWatch, wall_clock_unix_ms};
 use crate::driver::confirmations::PendingCommands;
@@ -40,7 +41,7 @@ use chinthe_config::identity::{Host as _, ThisHost};
 use chinthe_config::{self as config, Failure};
 use chinthe_core::round::ControlLoopRound;
 use chinthe_health::HealthChecks;
-use chinthe_peers::gossip::Gossip;
+use chinthe_peers::gossip::{self, Gossip, Topic};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{self, Launcher};
@@ -52,6 +53,8 @@ use chinthe_report::telemetry::{self, Event, Metrics, log};
 /// its VIPs.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_POLL: Duration = Duration::from_millis(20);
+/// How many messages about clients can wait for the background thread.
+const QUEUED_QUESTIONS: usize = 128;
 
 /// The options of `chinthe run`.
 #[derive(Debug, Clone)]
@@ -330,14 +333,26 @@ fn start_parts(
     let services = Services::new(proxy, listeners, forwarding);
 
     let sender = inbox_sender.clone();
-    let report = Arc::new(move |news| sender.send(DriverNotification::Gossip(news)));
+    let (questions, received_questions) = tokio::sync::mpsc::channel(QUEUED_QUESTIONS);
+    let report = Arc::new(move |news| match news {
+        // A message that finds no room is repeated.
+        gossip::Report::Message {
+            topic: Topic::Questions,
+            from,
+            message,
+            ..
+        } => {
+            drop(questions.try_send((from, message)));
+        }
+        news => sender.send(DriverNotification::Gossip(news)),
+    });
     let gossip = Gossip::start(gossip, peers.gossip_sender(), report)?;
     let sender = inbox_sender.clone();
     let publish = move |value| sender.send(DriverNotification::Publish(vec![value]));
     let (timeline, exchange_events) = Timeline::new(
         identity.name.clone(),
         events,
-        gossip.event_sender(),
+        gossip.message_sender(Topic::Events),
         publish,
     );
     if let Some(overrides) = stored.overrides {
@@ -348,6 +363,8 @@ fn start_parts(
     let wake = move || sender.send(DriverNotification::Stored);
     let (storage, last_write) =
         Storage::start(directory, timeline.log.clone(), stored.damaged, wake)?;
+    let sender = gossip.message_sender(Topic::Questions);
+    let exchange = Exchange::new(Box::new(move |message, to| sender.send(message, &[to])));
     let network = ClusterNetwork::new(peers, gossip, &node, options.node.is_some());
 
     let sender = inbox_sender.clone();
@@ -368,11 +385,16 @@ fn start_parts(
         report.status.subscribe(),
         Arc::downgrade(&services.proxy),
     ));
+    let clients = ClusterClients {
+        observer: Arc::clone(&observer),
+        exchange: Arc::new(exchange),
+    };
     let reload_requests = background::reload_request_channel();
     let daemon = AdminDaemon {
         launcher: Arc::clone(&launcher),
         pause: admin.pause.subscribe(),
         observer: Arc::clone(&observer),
+        clients: clients.clone(),
         driver: inbox_sender.clone(),
         reload_requests: reload_requests.0.clone(),
         tracing,
@@ -391,6 +413,7 @@ fn start_parts(
             names,
         },
         exchange_events: Box::pin(exchange_events),
+        answer_questions: Box::pin(clients.serve(received_questions)),
         observer,
         summaries,
         seed_names: network.seed_names.subscribe(),

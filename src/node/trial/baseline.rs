@@ -14,8 +14,8 @@ use crate::setup::ports::Ports;
 use crate::setup::validation::RunningNodeFacts;
 use chinthe_config::{self as config, Transport};
 use chinthe_core::{
-    AdminState, BackendId, CheckId, Mac, Observation, PriorityContribution, ServiceId, Time,
-    Verdict, VipId,
+    AdminState, BackendId, CheckId, Mac, Observation, OverrideTarget, PriorityContribution,
+    ServiceId, Time, Verdict, VipId,
 };
 
 /// A running node's state at one moment: its ports, services, backends, checks and VIPs. The trial
@@ -55,6 +55,9 @@ pub(super) struct RunningService {
     pub(super) listen: Vec<SocketAddr>,
     #[serde(default)]
     pub(super) server_names: Vec<String>,
+    /// Whether an operator has blocked a client in this service alone.
+    #[serde(default)]
+    pub(super) has_own_block: bool,
     pub(super) is_served: bool,
     /// Some of the clients that the service has admitted in the last five minutes.
     pub(super) clients: Vec<IpAddr>,
@@ -119,11 +122,19 @@ impl Baseline {
         let overridden = overridden
             .map(|backend| (backend.id, backend.address.to_string()))
             .collect();
+        let in_force = (core.overrides.all.iter()).filter(|(_, entry)| entry.is_in_force(now));
+        let with_blocks: BTreeSet<_> = in_force
+            .filter_map(|(target, _)| match target {
+                OverrideTarget::Client { service, .. } => service.as_ref(),
+                _ => None,
+            })
+            .collect();
         let services = config.services.iter().map(|service| RunningService {
             id: service.id,
             transport: service.transport,
             listen: service.listen.clone(),
             server_names: service.server_names.clone(),
+            has_own_block: with_blocks.contains(&service.name),
             is_served: core
                 .service(service.id)
                 .is_some_and(|service| service.is_healthy == Some(true)),

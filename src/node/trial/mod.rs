@@ -175,6 +175,7 @@ impl ConfigTrial<'_> {
         let clients = find_clients(&removals, baseline);
         find_cutoffs(config, &removals, &baseline.node, &clients)
             .chain(renaming::find_lost_override(config, baseline))
+            .chain(renaming::find_lost_block(config, baseline))
             .for_each(|failure| forecast.add_cutoff(failure));
         forecast
     }

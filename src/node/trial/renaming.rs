@@ -1,10 +1,36 @@
-//! Finds the servers that would lose an operator's override because a new file renames them. An
+//! Finds the servers and services that would lose an operator's override because a new file renames them. An
 //! override belongs to the names of a service and of its backend, not to the address.
 
 use std::collections::BTreeSet;
 
 use super::baseline::Baseline;
 use chinthe_config::{Config, Failure};
+
+/// The error for the first service that has a block of its own, and whose port another name takes.
+pub(super) fn find_lost_block(config: &Config, baseline: &Baseline) -> Option<Failure> {
+    let is_kept = |id| config.services.iter().any(|service| service.id == id);
+    let mut removed =
+        (baseline.services.iter()).filter(|old| old.has_own_block && !is_kept(old.id));
+    let renamed = removed.find_map(|old| {
+        config.services.iter().find(|new| {
+            baseline.services.iter().all(|running| running.id != new.id)
+                && new.transport == old.transport
+                && new
+                    .listen
+                    .iter()
+                    .any(|address| old.listen.contains(address))
+        })
+    })?;
+    let name = &renamed.name;
+    Some(Failure::new(
+        format!(
+            "a service has blocked clients now, and loses these blocks under its new name `{name}`"
+        ),
+        format!(
+            "keep the old name until the blocks have ended, or set them again for `{name}` after the change"
+        ),
+    ))
+}
 
 /// The error for the first server that has an override now, and none under its new name.
 pub(super) fn find_lost_override(config: &Config, baseline: &Baseline) -> Option<Failure> {

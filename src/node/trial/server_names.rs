@@ -98,6 +98,7 @@ mod tests {
     /// service `a` has `names`.
     fn judge(names: &[&str], new: &[(&str, u16, &str)]) -> (bool, bool) {
         let old = RunningService {
+            has_own_block: false,
             id: service_id("a"),
             transport: Transport::Tcp,
             listen: vec!["0.0.0.0:443".parse().unwrap()],

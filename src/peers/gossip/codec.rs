@@ -15,8 +15,6 @@ use zstd::bulk::{Compressor, Decompressor};
 
 /// The magic number and the protocol version that a message starts with.
 const HEADER: [u8; 3] = [0x53, 0xb0, 0];
-/// The first byte of a message of the timeline. chitchat's messages start with zstd's magic number.
-const EVENTS: u8 = 1;
 /// In bytes, before the compression. chitchat limits a message to about the size of a datagram.
 const MAX_MESSAGE: usize = 1 << 16;
 /// How many compressed blocks a message can have. chitchat starts a new block after 16 KiB, so a
@@ -158,14 +156,29 @@ fn split_at_digest(message: &[u8]) -> Option<SplitMessage<'_>> {
     })
 }
 
-/// Encodes a message of the timeline. `None` if there is no memory for the compression.
-pub(super) fn encode_events(message: &[u8]) -> Option<Vec<u8>> {
-    Some([vec![EVENTS], compress(message)?].concat())
+/// The subject of a message that bypasses chitchat. It is the message's first byte; those of chitchat
+/// start with zstd's magic number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Topic {
+    /// The timeline.
+    Events = 1,
+    /// An operator's questions about clients, and their answers.
+    Questions = 2,
 }
 
-/// `None` if the bytes are not a message of the timeline.
-pub(super) fn decode_events(bytes: &[u8]) -> Option<Vec<u8>> {
-    decompress(bytes.strip_prefix(&[EVENTS])?)
+/// `None` if there is no memory for the compression.
+pub(super) fn encode_direct(topic: Topic, message: &[u8]) -> Option<Vec<u8>> {
+    Some([vec![topic as u8], compress(message)?].concat())
+}
+
+/// `None` if the bytes are not a message with a topic.
+pub(super) fn decode_direct(bytes: &[u8]) -> Option<(Topic, Vec<u8>)> {
+    let (first, message) = bytes.split_first()?;
+    let mut topics = [Topic::Events, Topic::Questions].into_iter();
+    Some((
+        topics.find(|topic| *topic as u8 == *first)?,
+        decompress(message)?,
+    ))
 }
 
 fn compress(bytes: &[u8]) -> Option<Vec<u8>> {

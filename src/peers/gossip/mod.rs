@@ -21,7 +21,8 @@
 //! * **speed** (`instance`): changes reach all members within milliseconds instead of the next
 //!   gossip interval.
 //!
-//! The messages of the timeline use the same sealed channel, and bypass chitchat: see [`EventSender`].
+//! The timeline and the questions about clients use the same sealed channel, and bypass chitchat: see
+//! [`MessageSender`].
 
 mod codec;
 mod context;
@@ -45,7 +46,7 @@ use crate::identity::Identity;
 use chinthe_core::MemberId;
 use chinthe_wire::seal::{Channel, Reject};
 
-pub use self::codec::fuzz;
+pub use self::codec::{Topic, fuzz};
 pub use self::directory::{Directory, Entry, MAX_VALUE_LENGTH, STATE};
 
 use self::context::Context;
@@ -72,8 +73,10 @@ pub(crate) type Reporter = Arc<dyn Fn(Report) + Send + Sync>;
 pub enum Report {
     /// The other nodes or their values have changed. At most every 20 ms.
     Directory(Directory),
-    /// A message of another node's [`EventSender`].
-    Events {
+    /// A message of another node's [`MessageSender`].
+    Message {
+        /// The subject.
+        topic: Topic,
         /// The sender.
         member: MemberId,
         /// The sender's address.
@@ -151,18 +154,19 @@ pub struct Gossip {
     leave: watch::Sender<Option<Duration>>,
 }
 
-/// Sends the messages of the timeline from any thread, also after this node has left. The recipient
-/// gets a [`Report::Events`], unless the message is lost.
-pub struct EventSender {
+/// Sends the messages of one topic from any thread, also after this node has left. The recipient
+/// gets a [`Report::Message`], unless the message is lost.
+pub struct MessageSender {
+    topic: Topic,
     channel: Arc<SealedChannel>,
     address: watch::Receiver<SocketAddr>,
 }
 
-impl EventSender {
+impl MessageSender {
     /// Sends a message of at most 64 KiB to each recipient.
     pub fn send(&self, message: &[u8], recipients: &[SocketAddr]) {
         let own = *self.address.borrow();
-        if let Some(bytes) = codec::encode_events(message) {
+        if let Some(bytes) = codec::encode_direct(self.topic, message) {
             for to in recipients {
                 self.channel.seal_and_send(&bytes, own, *to);
             }
@@ -195,9 +199,10 @@ impl Gossip {
         Ok(gossip)
     }
 
-    /// A sender for the messages of the timeline.
-    pub fn event_sender(&self) -> EventSender {
-        EventSender {
+    /// A sender for the messages of one topic.
+    pub fn message_sender(&self, topic: Topic) -> MessageSender {
+        MessageSender {
+            topic,
             channel: Arc::clone(&self.channel),
             address: self.address.subscribe(),
         }

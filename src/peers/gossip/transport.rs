@@ -254,8 +254,9 @@ impl Socket for SealedSocket {
                 return std::future::pending().await;
             };
             if let Some((member, body)) = self.channel.open(&datagram, from, self.address) {
-                if let Some(message) = codec::decode_events(&body) {
-                    (self.channel.report)(Report::Events {
+                if let Some((topic, message)) = codec::decode_direct(&body) {
+                    (self.channel.report)(Report::Message {
+                        topic,
                         member,
                         from,
                         message,

@@ -292,6 +292,12 @@ impl WorkerContext {
         }
     }
 
+    /// Lets this worker read its inbox in the next loop.
+    pub(crate) fn wake_self(&self) {
+        // The worker also reads its inbox once per second.
+        let _ = self.limits.workers[self.number].1.wake();
+    }
+
     fn send(&self, worker: usize, admission: Admission) {
         let (sender, waker) = &self.limits.workers[worker];
         // Both fail only if that worker has stopped.

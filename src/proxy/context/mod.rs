@@ -1,6 +1,7 @@
 //! What the connections of one worker share: plan, pools, counters, buffers and the time.
 
 pub(crate) mod admission;
+mod clients;
 mod frontends;
 pub(crate) mod service_table;
 
@@ -19,17 +20,17 @@ use self::frontends::{ClientSample, UsedFrontends};
 use self::service_table::WorkerPlan;
 use crate::balance::pools::PoolTable;
 use crate::balance::selection::BackendSelection;
+use crate::clients::arrivals::Arrivals;
+use crate::clients::orders::OrderTable;
 use crate::counters::worker::{
     Count, TargetCounters, WorkerBackendCounters, WorkerServiceCounters,
 };
 use crate::limits::load::BackendPermit;
-use crate::limits::sources::SourcePermit;
 use crate::model::clock::now;
-use crate::model::plan::{ServiceIndex, ServicePlan};
+use crate::model::plan::ServiceIndex;
 use crate::model::record::{ConnectionRecord, LoggedService};
-use crate::model::report::{ConnectFailure, ProxyReport, Rejection, ReportLimiter, SampleLimiter};
+use crate::model::report::{ConnectFailure, ProxyReport, ReportLimiter, SampleLimiter};
 use crate::model::routes::Routes;
-use crate::model::source::{Source, SourceLimits};
 use crate::model::ticket::Ticket;
 use crate::ports::SourcePorts;
 use crate::socket::connect::ConnectTime;
@@ -42,6 +43,8 @@ pub(crate) struct WorkerContext {
     pub(crate) config: Arc<WorkerConfig>,
     pub(crate) shared: Arc<WorkerShared>,
     pub(crate) pools: Arc<PoolTable>,
+    pub(crate) orders: Arc<OrderTable>,
+    pub(crate) arrivals: Arrivals,
     /// The worker's number, from 0.
     number: usize,
     pub(crate) limits: Arc<NodeLimits>,
@@ -92,6 +95,8 @@ impl WorkerContext {
             config,
             shared,
             pools: Arc::default(),
+            orders: Arc::default(),
+            arrivals: Arrivals::default(),
             number,
             limits,
             is_accept_queue_due: Cell::new(false),
@@ -212,62 +217,6 @@ impl WorkerContext {
 
     pub(crate) fn keepalive(&self, service: ServiceIndex) -> Option<Duration> {
         self.plan.services[service.position()].keepalive
-    }
-
-    /// Decides whether a new client is served, and counts it for the limits per source. `Ok(None)`
-    /// if the service has none.
-    pub(crate) fn take_permit(
-        &mut self,
-        service: ServiceIndex,
-        address: IpAddr,
-    ) -> Result<Option<SourcePermit>, Rejection> {
-        let ServicePlan { allow, deny, .. } = &self.plan.services[service.position()];
-        if !chinthe_config::is_admitted(address, allow, deny) {
-            return Err(Rejection::NotAllowed);
-        }
-        let source = address.into();
-        if !self.limits_sources(service) {
-            return Ok(None);
-        }
-        let limits = self.plan.services[service.position()].source_limits;
-        if let Some(permit) =
-            self.plan.sources[service.position()].take_permit(source, limits, self.now)
-        {
-            return Ok(Some(permit));
-        }
-        if self.source_limit_reports.is_due(self.now) {
-            self.report(ProxyReport::SourceLimit {
-                service: self.service_id(service),
-                source,
-            });
-        }
-        Err(Rejection::SourceLimit)
-    }
-
-    /// Whether the service has an option that depends on the client's address.
-    pub(crate) fn has_rules_for_addresses(&self, service: ServiceIndex) -> bool {
-        let plan = &self.plan.services[service.position()];
-        self.limits_sources(service)
-            || [&plan.allow, &plan.deny, &plan.accept_proxy]
-                .iter()
-                .any(|list| !list.is_empty())
-    }
-
-    /// Whether connections from this address must begin with a PROXY header.
-    pub(crate) fn needs_header(&self, service: ServiceIndex, address: IpAddr) -> bool {
-        self.plan.services[service.position()]
-            .accept_proxy
-            .iter()
-            .any(|network| network.contains(&address))
-    }
-
-    pub(crate) fn limits_sources(&self, service: ServiceIndex) -> bool {
-        self.plan.services[service.position()].source_limits != SourceLimits::NONE
-    }
-
-    /// Counts a connection that is open already, also above the limit.
-    pub(crate) fn add_permit(&self, service: ServiceIndex, source: Source) -> Option<SourcePermit> {
-        self.plan.sources[service.position()].take_permit(source, SourceLimits::NONE, self.now)
     }
 
     /// A new tag for a registered socket. Tags repeat after 2³² registrations and are never 0.

@@ -9,6 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crate::balance::pools::{BalancedPool, Demand, PoolTable};
+use crate::clients::orders::OrderTable;
+use crate::clients::refusals::{Refusal, Refusals};
 use crate::counters::totals::Traffic;
 use crate::counters::unanswered::SharedUnansweredStreak;
 use crate::counters::worker::WorkerCounters;
@@ -45,6 +47,8 @@ pub(crate) struct ServiceTable {
     shares: Option<BackendShares>,
     /// The pools that the workers got last.
     pub(crate) pools: Arc<PoolTable>,
+    /// The orders that the workers got last.
+    pub(crate) orders: Arc<OrderTable>,
     /// One entry per worker.
     pub(crate) counters: Vec<Arc<WorkerCounters>>,
 }
@@ -54,6 +58,7 @@ struct Entry {
     plan: ServicePlan,
     shared: Arc<SharedService>,
     sources: Arc<SourceCounts>,
+    refusals: Arc<Refusals>,
     /// See [`BalancedPool::cursor`].
     cursor: Arc<AtomicUsize>,
     /// See [`Pool::closes_lost`]. A removed service keeps its last value.
@@ -72,6 +77,7 @@ impl Entry {
             plan,
             shared,
             sources: Arc::default(),
+            refusals: Arc::default(),
             cursor: Arc::default(),
             closes_lost: false,
             unserved_since: None,
@@ -107,6 +113,7 @@ pub(crate) struct WorkerPlan {
     pub(crate) services: Vec<ServicePlan>,
     pub(crate) shared: Vec<Arc<SharedService>>,
     pub(crate) sources: Vec<Arc<SourceCounts>>,
+    pub(crate) refusals: Vec<Arc<Refusals>>,
     pub(crate) counters: Arc<WorkerCounters>,
     pub(crate) routes: RoutesByListener,
     /// See [`Entry::accepting`].
@@ -235,6 +242,7 @@ impl ServiceTable {
             services: services.clone(),
             shared: entries().map(|entry| Arc::clone(&entry.shared)).collect(),
             sources: entries().map(|entry| Arc::clone(&entry.sources)).collect(),
+            refusals: entries().map(|entry| Arc::clone(&entry.refusals)).collect(),
             counters: Arc::clone(counters),
             routes: self.routes.clone(),
             _accepting: self.accepting.clone(),
@@ -403,6 +411,13 @@ impl ServiceTable {
             Arc::strong_count(&shared.load) > 1
                 || pool().is_some_and(|pool| pool.endpoints.contains_key(id))
         });
+    }
+
+    pub(crate) fn refusals(&self) -> Vec<(ServiceId, Vec<Refusal>)> {
+        let entries = self.entries.iter();
+        entries
+            .map(|entry| (entry.plan.id, entry.refusals.list()))
+            .collect()
     }
 
     /// The connections of each address.

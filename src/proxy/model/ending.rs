@@ -119,6 +119,8 @@ impl Exchange {
                 | CloseReason::BackendReturned
                 | CloseReason::Evicted
                 | CloseReason::Cut
+                | CloseReason::Blocked
+                | CloseReason::Drained
                 | CloseReason::Rejected(_),
             ) => Ending::Cut,
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::report::Rejection;
-use chinthe_config::{ConnectionLog, Service};
+use chinthe_config::{ConnectionLog, Service, Transport};
 use chinthe_core::{BackendId, ServiceId};
 
 /// What the connection log needs of a service.
@@ -133,6 +133,9 @@ pub struct Served {
     pub backend: BackendId,
     /// The backend's address.
     pub address: SocketAddr,
+    /// The address and port from which the backend sees the connection.
+    #[serde(default)]
+    pub seen_as: Option<SocketAddr>,
     /// From the accepted client to the start of the successful attempt to connect.
     pub waited: Duration,
     /// How long this attempt took.
@@ -162,6 +165,10 @@ pub enum CloseReason {
     Evicted,
     /// This node has cut it: the proxy stops, the VIP has moved away, or no memory was left.
     Cut,
+    /// An operator has blocked the client.
+    Blocked,
+    /// An operator has drained the backend, and the time of `--close-after` is over.
+    Drained,
     /// No backend was connected.
     Rejected(Rejection),
 }
@@ -179,6 +186,8 @@ impl CloseReason {
             Self::BackendReturned => "backend_returned",
             Self::Evicted => "evicted",
             Self::Cut => "cut",
+            Self::Blocked => "blocked",
+            Self::Drained => "drained",
             Self::Rejected(reason) => reason.as_str(),
         }
     }
@@ -203,17 +212,23 @@ impl std::ops::AddAssign for Bytes {
     }
 }
 
-/// An open TCP connection of a client.
+/// An open TCP connection or a UDP session of a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenConnection {
     /// The service that has accepted it.
     pub service: ServiceId,
+    /// TCP or UDP.
+    pub transport: Transport,
     /// The client's address, from the PROXY header if there was one.
     pub client: SocketAddr,
     /// The backend and its address; `None` while the client waits for one.
     pub backend: Option<(BackendId, SocketAddr)>,
+    /// The address and port from which the backend sees the connection.
+    pub seen_as: Option<SocketAddr>,
     /// The time since the client was accepted.
     pub age: Duration,
-    /// What the kernel has counted on the client's side. It counts an end of stream as one byte.
+    /// The time since the last byte in either direction.
+    pub idle: Duration,
+    /// For TCP, what the kernel has counted on the client's side. It counts an end of stream as one byte.
     pub bytes: Bytes,
 }

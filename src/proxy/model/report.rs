@@ -113,6 +113,8 @@ pub enum Rejection {
     BackendFull,
     /// No enabled service at the address is for the client's TLS server name.
     ServerName,
+    /// An operator has blocked the client's address.
+    Blocked,
 }
 
 impl Rejection {

@@ -31,6 +31,7 @@ use crate::socket::connect::{Connected, StartError};
 use crate::socket::side::Side;
 use crate::socket::token::EventSource;
 use crate::socket::{connect, side};
+use chinthe_config::Transport;
 use chinthe_core::{BackendId, PoolTarget, Time};
 use chinthe_wire::proxy_header::{self, Header};
 
@@ -170,6 +171,7 @@ impl Connection {
     /// or gone.
     pub(crate) fn accept(
         client: TcpStream,
+        sender: SocketAddr,
         has_waited: bool,
         service: ServiceIndex,
         slot: usize,
@@ -179,38 +181,33 @@ impl Connection {
         if context.shared.is_watched.load(Ordering::Relaxed) {
             context.note_client(service, &client);
         }
-        let mut origin = None;
-        let mut needs_header = false;
+        let needs_header = context.needs_header(service, sender.ip());
         // A client that has waited in the queue may be gone. `peer_addr` shows that before a
         // backend gets a connection for it.
-        if has_waited || context.has_rules_for_addresses(service) {
-            let permit = client
-                .peer_addr()
-                .map_err(|_| Rejection::ClientGone)
-                .and_then(|address| {
-                    needs_header = context.needs_header(service, address.ip());
-                    if needs_header {
-                        Ok(None)
-                    } else {
-                        context.take_permit(service, address.ip())
-                    }
-                });
-            match permit {
-                Ok(None) => {}
-                Ok(permit) => {
-                    origin = Some(Box::new(Origin {
-                        permit,
-                        ..Origin::default()
-                    }));
+        let permit = if has_waited && client.peer_addr().is_err() {
+            Err(Rejection::ClientGone)
+        } else if needs_header {
+            Ok(None)
+        } else {
+            context.take_permit(service, sender.ip())
+        };
+        let origin = match permit {
+            Ok(permit) => permit.map(|permit| {
+                Box::new(Origin {
+                    permit: Some(permit),
+                    ..Origin::default()
+                })
+            }),
+            Err(rejection) => {
+                context.counters(service).count_rejection(rejection);
+                if rejection != Rejection::ClientGone {
+                    context.record_refusal(service, sender, rejection, false);
                 }
-                Err(rejection) => {
-                    context.counters(service).count_rejection(rejection);
-                    context.remove_connection(service);
-                    side::reset(client);
-                    return None;
-                }
+                context.remove_connection(service);
+                side::reset(client);
+                return None;
             }
-        }
+        };
         let Some(mut connection) = Self::register(client, service, slot, context) else {
             context.remove_connection(service);
             return None;
@@ -294,8 +291,10 @@ impl Connection {
     fn apply_rules(&mut self, context: &mut WorkerContext) -> Result<(), Outcome> {
         let client = self.client_address().ok_or(CLIENT_GONE)?;
         let permit = context.take_permit(self.service, client.ip());
-        self.origin.get_or_insert_default().permit =
-            permit.map_err(|rejection| Outcome::Close(CloseReason::Rejected(rejection)))?;
+        let permit = permit.map_err(|reason| Outcome::Close(CloseReason::Rejected(reason)))?;
+        if permit.is_some() {
+            self.origin.get_or_insert_default().permit = permit;
+        }
         Ok(())
     }
 
@@ -558,13 +557,13 @@ impl Connection {
 
     /// Closes both sides and updates the counters.
     pub(crate) fn close(mut self, end: CloseReason, context: &mut WorkerContext) {
+        if let CloseReason::Rejected(reason) = end {
+            self.count_rejection(reason, context);
+        }
         if let Some(record) = self.record.take() {
             self.log(record, end, context);
         }
         let counters = context.counters(self.service);
-        if let CloseReason::Rejected(reason) = end {
-            counters.count_rejection(reason);
-        }
         if matches!(self.stage, Stage::ByName(_)) {
             return self.close_by_name(context);
         }
@@ -572,7 +571,7 @@ impl Connection {
         context.remove_connection(self.service);
         let close_unserved = |client: Side| {
             // A client that has sent something would take an end of stream for an empty reply.
-            if end == CloseReason::Cut || client.has_unread_input() {
+            if !matches!(end, CloseReason::Rejected(_)) || client.has_unread_input() {
                 client.reset();
             } else {
                 client.close_gracefully();
@@ -608,7 +607,7 @@ impl Connection {
                     && let Ok(frontend) = self.client.socket().local_addr()
                 {
                     let frontends = &context.shared.frontends;
-                    frontends.record(chinthe_config::Transport::Tcp, frontend);
+                    frontends.record(Transport::Tcp, frontend);
                 }
                 let ending = self.exchange.ending(relay.end(&self.client, end), age);
                 let backend = relay.endpoint().address;
@@ -622,6 +621,18 @@ impl Connection {
             }
         }
         context.serve_backend_queue(self.service);
+    }
+
+    #[cold]
+    fn count_rejection(&self, reason: Rejection, context: &WorkerContext) {
+        context.counters(self.service).count_rejection(reason);
+        // A client that leaves at once has only checked the port.
+        let has_waited = matches!(self.stage, Stage::Queued(_) | Stage::AwaitingVerdict { .. });
+        if (has_waited || reason != Rejection::ClientGone)
+            && let Some(client) = self.client_address()
+        {
+            context.record_refusal(self.service, client, reason, self.record.is_some());
+        }
     }
 
     fn log(&self, mut record: Box<ConnectionRecord>, end: CloseReason, context: &WorkerContext) {
@@ -649,24 +660,37 @@ impl Connection {
         if self.is_undecided() {
             return None;
         }
-        let backend = match &self.stage {
-            Stage::Relaying(relay) => {
-                let backend = context.pools.backend_of(self.service, relay.endpoint());
-                relay.backend_address().map(|address| (backend, address))
-            }
-            Stage::ByName(_)
-            | Stage::Accepted
-            | Stage::Connecting(_)
-            | Stage::Queued(_)
-            | Stage::AwaitingVerdict { .. } => None,
+        let relay = match &self.stage {
+            Stage::Relaying(relay) => Some(relay),
+            _ => None,
         };
+        let backend = relay.and_then(|relay| {
+            let backend = context.pools.backend_of(self.service, relay.endpoint());
+            Some((backend, relay.backend_address()?))
+        });
         Some(OpenConnection {
             service: context.service_id(self.service),
+            transport: Transport::Tcp,
             client: self.client_address()?,
             backend,
+            seen_as: relay.and_then(|relay| relay.backend.socket().local_addr().ok()),
             age: context.now.since(self.accepted_at),
+            idle: (context.now).since(relay.map_or(self.accepted_at, Relay::last_activity)),
             bytes: self.client.transferred(),
         })
+    }
+
+    /// Why an operator's order ends the connection, if it does.
+    pub(crate) fn ordered_end(&self, slot: usize, context: &WorkerContext) -> Option<CloseReason> {
+        let endpoint = match &self.stage {
+            Stage::Relaying(relay) => Some(relay.endpoint()),
+            Stage::Connecting(stage) => stage.attempt.as_ref().map(|one| one.target.endpoint()),
+            // The check follows when the header and the service are known.
+            Stage::Accepted => return None,
+            Stage::ByName(_) if self.is_undecided() => return None,
+            Stage::ByName(_) | Stage::Queued(_) | Stage::AwaitingVerdict { .. } => None,
+        };
+        context.ordered_end(self.service, self.client_address(), endpoint, slot)
     }
 
     pub(crate) fn awaits_verdict(&self) -> bool {
@@ -1053,6 +1077,7 @@ impl Connection {
             record.served = Some(Served {
                 backend,
                 address,
+                seen_as: side.socket().local_addr().ok(),
                 waited,
                 connected_after: duration,
             });

@@ -345,7 +345,8 @@ impl Relay {
         reply: Reply,
     ) -> PortState {
         self.counters.backend.count_ending(ending);
-        if reply == Reply::Awaited {
+        // A blocked client may never have finished its request.
+        if reply == Reply::Awaited && end != CloseReason::Blocked {
             self.counters.count_unanswered();
         }
         if self.has_backend() {

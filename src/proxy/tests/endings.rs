@@ -616,13 +616,7 @@ fn the_list_has_each_open_connection_once_with_its_backend_and_bytes() {
     // More than a worker lists in one step.
     let mut clients: Vec<TcpStream> = (0..150).map(|_| service.connect()).collect();
     clients.iter_mut().for_each(exchange_byte);
-    let list = || {
-        service
-            .proxy
-            .list_connections(None)
-            .iter()
-            .collect::<Vec<_>>()
-    };
+    let list = || service.proxy.list_connections().iter().collect::<Vec<_>>();
     // The kernel counts a sent byte when the client has acknowledged it.
     wait_until(|| {
         list().iter().all(|open| {

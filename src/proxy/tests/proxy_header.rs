@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::harness::{Backend, LONG, LONG_TIMEOUTS, Setup, exchange_byte, wait_until};
-use crate::Rejection;
+use crate::{CloseReason, Rejection};
 use chinthe_config::{self as config, IpNet, Timeouts};
 
 #[test]
@@ -37,6 +37,14 @@ fn the_address_in_a_header_that_arrives_in_pieces_counts_for_the_limit_and_the_l
     assert_eq!(
         service.service_counters().rejected[Rejection::SourceLimit as usize],
         1
+    );
+    let refusal = service.log.recv_timeout(LONG).unwrap();
+    assert_eq!(
+        (refusal.client, refusal.end),
+        (
+            "10.0.0.1:3".parse().ok(),
+            CloseReason::Rejected(Rejection::SourceLimit)
+        )
     );
     drop(first);
     let record = service.log.recv_timeout(LONG).unwrap();

@@ -319,7 +319,7 @@ fn a_connection_counts_for_the_backend_at_its_address_after_a_removal_and_a_rena
         );
         let counts = [id, 3].map(|id| service.backend_counters(id).active);
         assert_eq!(counts, [1, 0], "backend {id}");
-        let listed = service.proxy.list_connections(None).recv().unwrap();
+        let listed = service.proxy.list_connections().recv().unwrap();
         assert_eq!(listed.backend, Some((BackendId(id), echo.address)));
     }
     drop(open);

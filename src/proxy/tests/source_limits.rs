@@ -11,12 +11,12 @@ use crate::{Pool, PoolTarget, ProxyReport, Rejection, Source};
 use chinthe_config::{IpNet, ProxyHeader};
 use chinthe_wire::proxy_header;
 
-const FIRST: Ipv4Addr = Ipv4Addr::LOCALHOST;
-const SECOND: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+pub(super) const FIRST: Ipv4Addr = Ipv4Addr::LOCALHOST;
+pub(super) const SECOND: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// Connects from `host`. The result is an error if the proxy resets the connection before this
 /// function returns.
-fn try_connect(host: Ipv4Addr, service: &Service) -> io::Result<TcpStream> {
+pub(super) fn try_connect(host: Ipv4Addr, service: &Service) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.bind(&SocketAddr::from((host, 0)).into())?;
     socket.connect(&service.address.into())?;
@@ -24,12 +24,12 @@ fn try_connect(host: Ipv4Addr, service: &Service) -> io::Result<TcpStream> {
     Ok(socket.into())
 }
 
-fn connect(host: Ipv4Addr, service: &Service) -> TcpStream {
+pub(super) fn connect(host: Ipv4Addr, service: &Service) -> TcpStream {
     try_connect(host, service).unwrap()
 }
 
 /// Whether an echoing backend answers.
-fn is_served(client: &mut TcpStream) -> bool {
+pub(super) fn is_served(client: &mut TcpStream) -> bool {
     client
         .write_all(b"a")
         .and_then(|()| client.read_exact(&mut [0]))

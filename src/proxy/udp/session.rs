@@ -20,13 +20,16 @@ use crate::counters::worker::WorkerBackendCounters;
 use crate::limits::load::BackendPermit;
 use crate::limits::sources::SourcePermit;
 use crate::model::plan::ServiceIndex;
-use crate::model::record::{Bytes, CloseReason, ConnectionRecord, MovedRecord, Served};
+use crate::model::record::{
+    Bytes, CloseReason, ConnectionRecord, MovedRecord, OpenConnection, Served,
+};
 use crate::model::report::{ConnectFailure, Rejection};
 use crate::ports::range::PortRange;
 use crate::socket::attachments::{Incoming, Outgoing};
 use crate::socket::connect::{StartError, start_error};
 use crate::socket::datagram;
 use crate::socket::listener::{Listener, ListenerId};
+use chinthe_config::Transport;
 use chinthe_core::{PoolTarget, Time};
 
 /// Datagrams from one socket before the others get their turn.
@@ -93,6 +96,8 @@ pub(crate) struct MovedSession {
     missing_answers: u32,
     begun_at: Time,
     last_activity: Time,
+    #[serde(default)]
+    bytes: Bytes,
     record: Option<MovedRecord>,
 }
 
@@ -112,6 +117,7 @@ pub(crate) struct Session {
     pub(crate) last_activity: Time,
     /// The `last_activity` by which the worker has sorted the session.
     pub(crate) listed_at: Time,
+    bytes: Bytes,
     record: Option<Box<ConnectionRecord>>,
     source: Option<SourcePermit>,
 }
@@ -222,6 +228,7 @@ impl Session {
             begun_at: since,
             last_activity: context.now,
             listed_at: context.now,
+            bytes: Bytes::default(),
             record: context.begin_record(service, || Some(client.address)),
             source: None,
         })
@@ -260,6 +267,7 @@ impl Session {
             missing_answers: self.missing_answers,
             begun_at: self.begun_at,
             last_activity: self.last_activity,
+            bytes: self.bytes,
             record: self
                 .record
                 .map(|record| record.export(Some(target.backend))),
@@ -298,6 +306,7 @@ impl Session {
             begun_at: moved.begun_at,
             last_activity: moved.last_activity,
             listed_at: moved.last_activity,
+            bytes: moved.bytes,
             record: moved.record.map(|one| one.import(context.logged(service))),
             source: source.flatten(),
         })
@@ -403,10 +412,35 @@ impl Session {
         context.counters(self.service).sent.add(sent);
         self.backend.counters.received.add(received);
         self.backend.counters.sent.add(sent);
-        if let Some(record) = &mut self.record {
-            record.bytes.received += received;
-            record.bytes.sent += sent;
+        self.bytes += Bytes { received, sent };
+    }
+
+    /// The entry in the list of open connections.
+    pub(crate) fn describe(&self, context: &WorkerContext) -> OpenConnection {
+        let BackendSide { target, socket, .. } = &self.backend;
+        let backend = context.pools.backend_of(self.service, target.endpoint());
+        let address = context.destination(self.service, target, || Some(self.client.frontend));
+        OpenConnection {
+            service: context.service_id(self.service),
+            transport: Transport::Udp,
+            client: self.client.address,
+            backend: Some((backend, address)),
+            seen_as: socket.local_addr().ok(),
+            age: context.now.since(self.begun_at),
+            idle: context.now.since(self.last_activity),
+            bytes: self.bytes,
         }
+    }
+
+    /// Why an operator's order ends the session, if it does.
+    pub(crate) fn ordered_end(&self, slot: usize, context: &WorkerContext) -> Option<CloseReason> {
+        let endpoint = self.backend.target.endpoint();
+        context.ordered_end(
+            self.service,
+            Some(self.client.address),
+            Some(endpoint),
+            slot,
+        )
     }
 
     /// Whether the client has sent more datagrams than the backend.
@@ -446,10 +480,12 @@ impl Session {
             record.served = Some(Served {
                 backend: target.backend,
                 address,
+                seen_as: self.backend.socket.local_addr().ok(),
                 waited,
                 connected_after,
             });
             record.end = end;
+            record.bytes = self.bytes;
             record.duration = duration;
             (record.service_connections, record.node_connections) =
                 context.open_connections(self.service);

@@ -80,6 +80,20 @@ impl Sessions {
         self.slots.iter().flatten()
     }
 
+    pub(crate) fn get(&self, slot: usize) -> Option<&Session> {
+        self.slots.get(slot)?.as_ref()
+    }
+
+    /// Ends the session in `slot` if an operator's order concerns it.
+    pub(crate) fn follow_orders(&mut self, slot: usize, context: &WorkerContext) {
+        if let Some(end) = self
+            .get(slot)
+            .and_then(|one| one.ordered_end(slot, context))
+        {
+            self.end(slot, end, context);
+        }
+    }
+
     /// Passes up to [`DATAGRAMS_PER_TURN`] datagrams of the listener at `port` on.
     #[inline(never)]
     pub(crate) fn receive_datagrams(
@@ -166,6 +180,7 @@ impl Sessions {
                     self.retry_at = Some(self.retry_at.map_or(until, |at| at.min(until)));
                 } else {
                     context.counters(service).connections.add(1);
+                    context.record_refusal(service, client.address, rejection, false);
                     self.count_rejection(service, rejection, context);
                 }
             }
@@ -376,6 +391,7 @@ impl Sessions {
                 .shared
                 .shortages
                 .add((rejection == Rejection::Resources).into());
+            context.record_refusal(session.service, session.client.address, rejection, true);
             self.count_rejection(session.service, rejection, context);
         }
         context.limits.sessions.remove_one();

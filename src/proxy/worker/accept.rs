@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
@@ -285,23 +285,29 @@ impl Worker {
         let listener = &mut self.listeners[index];
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let service = listener.service;
-        let accepted = rustix::net::accept_with(&listener.socket, flags);
+        let accepted =
+            rustix::net::acceptfrom_with(&listener.socket, flags).and_then(|(client, sender)| {
+                Ok((
+                    client,
+                    SocketAddr::try_from(sender.ok_or(Errno::CONNABORTED)?)?,
+                ))
+            });
         if accepted.is_err() {
             self.context.remove_client(listener.places());
         }
         match accepted {
-            Ok(client) => {
+            Ok((client, sender)) => {
                 let slot = self.connections.reserve();
                 let client = TcpStream::from(client);
                 if listener.samples.is_due(self.context.now) {
-                    self.record_sample(index, &client);
+                    self.record_sample(index, &client, sender);
                 }
                 let (listener, context) = (&self.listeners[index], &mut self.context);
                 let is_routed = listener.routes.is_some();
                 let connection = if is_routed {
-                    Connection::accept_undecided(client, listener, slot, context)
+                    Connection::accept_undecided(client, sender, listener, slot, context)
                 } else {
-                    Connection::accept(client, has_waited, service, slot, context)
+                    Connection::accept(client, sender, has_waited, service, slot, context)
                 };
                 self.connections.fill(slot, connection);
                 self.apply(slot, Outcome::Wait);
@@ -350,16 +356,14 @@ impl Worker {
 
     /// Records the two addresses of a client for the trial of a reload.
     #[cold]
-    fn record_sample(&self, index: usize, client: &TcpStream) {
+    fn record_sample(&self, index: usize, client: &TcpStream, sender: SocketAddr) {
         let (listener, shared) = (&self.listeners[index], &self.context.shared);
         if let Ok(frontend) = client.local_addr() {
             shared.frontends.record(Transport::Tcp, frontend);
         }
-        if listener.routes.is_none()
-            && let Ok(source) = client.peer_addr()
-        {
+        if listener.routes.is_none() {
             let id = self.context.service_id(listener.service);
-            shared.clients.record(id, source.ip());
+            shared.clients.record(id, sender.ip());
         }
     }
 

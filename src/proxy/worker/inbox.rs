@@ -7,10 +7,11 @@ use std::sync::{Arc, OnceLock, mpsc};
 use socket2::Socket;
 
 use super::Worker;
+use super::scan::Task;
 use crate::balance::pools::PoolTable;
+use crate::clients::orders::OrderTable;
 use crate::context::service_table::WorkerPlan;
 use crate::model::plan::ServiceIndex;
-use crate::tcp::listing::Listing;
 use chinthe_core::Time;
 
 /// One worker's part of a `ConnectionCount`.
@@ -24,6 +25,7 @@ pub(crate) type Call = Box<dyn FnOnce(&mut Worker) + Send>;
 pub(crate) struct WorkerInbox {
     pub(crate) plan: Option<WorkerPlan>,
     pub(crate) pools: Option<Arc<PoolTable>>,
+    pub(crate) orders: Option<Arc<OrderTable>>,
     pub(crate) has_other_shares: bool,
     pub(crate) opened: Vec<(ServiceIndex, Socket)>,
     pub(crate) closed: Vec<(ServiceIndex, SocketAddr)>,
@@ -36,8 +38,7 @@ pub(crate) struct WorkerInbox {
     pub(crate) abandoned: Vec<(Option<ServiceIndex>, Vec<IpAddr>, WorkerCount)>,
     /// See `Proxy::count_connections`.
     pub(crate) counts: Vec<(Vec<IpAddr>, WorkerCount)>,
-    /// See `Proxy::list_connections`.
-    pub(crate) listings: Vec<Listing>,
+    pub(crate) scans: Vec<Task>,
     pub(crate) stop_at: Option<Time>,
 }
 

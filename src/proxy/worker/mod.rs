@@ -3,6 +3,7 @@
 mod accept;
 pub(crate) mod handover;
 pub(crate) mod inbox;
+pub(crate) mod scan;
 mod spin;
 mod timers;
 
@@ -16,6 +17,7 @@ use mio::{Events, Poll};
 use socket2::Socket;
 
 use self::inbox::{WorkerInbox, is_closed};
+use self::scan::Scan;
 use self::spin::{LoopStats, Spin};
 use self::timers::Timers;
 use crate::context::WorkerContext;
@@ -27,11 +29,10 @@ use crate::model::ticket::Places;
 use crate::socket::listener::Listener;
 use crate::socket::token::EventSource;
 use crate::tcp::connection::Connection;
-use crate::tcp::listing::Listing;
 use crate::tcp::relay::Outcome;
 use crate::tcp::table::ConnectionTable;
 use crate::udp::table::Sessions;
-use chinthe_core::{BackendId, Time};
+use chinthe_core::{BackendId, ServiceId, Time};
 
 pub(crate) struct Worker {
     poll: Poll,
@@ -50,8 +51,8 @@ pub(crate) struct Worker {
     sessions: Option<Box<Sessions>>,
     /// Slots of connections that can continue immediately.
     run_queue: VecDeque<usize>,
-    /// Unfinished lists of the connections. Each one advances when the worker reads its inbox.
-    listings: Vec<Listing>,
+    /// Each one advances when the worker reads its inbox.
+    scans: Vec<Scan>,
     context: WorkerContext,
     /// Set while file descriptors or memory are exhausted.
     accept_paused_until: Option<Time>,
@@ -80,7 +81,7 @@ impl Worker {
             timers: Timers::new(),
             sessions: None,
             run_queue: VecDeque::new(),
-            listings: Vec::new(),
+            scans: Vec::new(),
             context,
             accept_paused_until: None,
             stop_at: None,
@@ -236,8 +237,14 @@ impl Worker {
         let close_all_listeners = inbox.close_all_listeners || self.stop_at.is_some();
         let calls = std::mem::take(&mut inbox.calls);
         let copy_listeners_to = inbox.copy_listeners_to.take();
-        self.listings.append(&mut inbox.listings);
+        let orders = inbox.orders.take();
+        self.scans.extend(inbox.scans.drain(..).map(Scan::from));
         drop(inbox);
+        if let Some(orders) = orders {
+            self.context.orders = orders;
+        }
+        // Before the new pools apply, so that a blocked client that waits gets no backend.
+        self.advance_scans();
         if !closed.is_empty() {
             // Before the new pools apply, so that the last clients of a removed service still get a
             // backend.
@@ -310,8 +317,6 @@ impl Worker {
             // Nothing else sets it.
             let _ = count.set((connections + sessions.count()) as u64);
         }
-        self.listings
-            .retain_mut(|listing| listing.advance(&self.connections, &self.context));
         if let Some(recipient) = copy_listeners_to {
             // Fails if the recipient has given up.
             let _ = self
@@ -465,6 +470,11 @@ impl Worker {
                 self.apply(slot, Outcome::Wait);
             }
         }
+    }
+
+    /// See [`Proxy::count_arrivals`](crate::Proxy::count_arrivals).
+    pub(crate) fn arrivals(&self) -> Vec<(ServiceId, IpAddr, u32)> {
+        self.context.arrivals.counts(self.context.now)
     }
 
     /// Returns how many connections were selected.

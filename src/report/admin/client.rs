@@ -26,7 +26,7 @@ use super::events::{EventList, StoredEvent};
 use super::http::{encode, problem_detail};
 use super::overrides::{OverrideReply, OverrideRequest};
 use super::{operator_api, tls};
-use crate::status::{ProxyConnections, Status};
+use crate::status::{ClientFilter, ClientList, ConnectionList, Status};
 use chinthe_config::{ErrorReport, Failure};
 
 /// The timeout for one request with its complete reply. A healthy node needs milliseconds.
@@ -189,7 +189,7 @@ impl From<ClientError> for ErrorReport {
                     "run this command on the node itself: no token is needed there"
                 }
                 StatusCode::CONFLICT => {
-                    "nothing has changed; `--force` overrides the refusal of a drain or of a timed override, and `chinthe explain VIP` compares the nodes"
+                    "nothing has changed; `--force` overrides the refusal of a drain, a block or a timed override, and `chinthe explain VIP` compares the nodes"
                 }
                 StatusCode::GATEWAY_TIMEOUT => {
                     "a node gets overrides at port 7780/udp; `chinthe status` shows what is wrong with it. Repeat the command before you rely on it"
@@ -216,17 +216,46 @@ pub fn fetch_baseline<T: DeserializeOwned>(target: &AdminServer) -> Result<T, Cl
     Ok(baseline)
 }
 
-/// Gets the open connections of one service, or of all, as JSON and parsed. Blocks for up to 5 s.
+/// Gets the open connections of all nodes, as JSON and parsed. Blocks for up to 5 s.
 pub fn fetch_connections(
     target: &AdminServer,
-    service: Option<&str>,
-) -> Result<(String, ProxyConnections), ClientError> {
-    let query = service
-        .map(|service| format!("?service={}", encode(service)))
-        .unwrap_or_default();
-    let get = Request::get(format!("/api/v1/connections{query}"));
-    let json = request(REQUEST_TIMEOUT, target, get, String::new())?;
-    let list = parse(target, &json)?;
+    filter: &ClientFilter,
+) -> Result<(String, ConnectionList), ClientError> {
+    fetch_list(target, "/api/v1/connections", filter)
+}
+
+/// Gets the busiest and the refused clients of all nodes, as JSON and parsed. Blocks for up to 5 s.
+pub fn fetch_clients(
+    target: &AdminServer,
+    filter: &ClientFilter,
+) -> Result<(String, ClientList), ClientError> {
+    fetch_list(target, "/api/v1/clients", filter)
+}
+
+fn fetch_list<T: DeserializeOwned>(
+    target: &AdminServer,
+    path: &str,
+    filter: &ClientFilter,
+) -> Result<(String, T), ClientError> {
+    let client = filter.client.map(|network| network.to_string());
+    let parameters = [
+        ("service", &filter.service),
+        ("client", &client),
+        ("backend", &filter.backend),
+        ("node", &filter.node),
+    ];
+    let query =
+        parameters.map(|(name, value)| Some(format!("{name}={}&", encode(value.as_ref()?))));
+    let json = get(
+        target,
+        &format!("{path}?{}", query.into_iter().flatten().collect::<String>()),
+    )?;
+    let list = serde_json::from_str(&json).map_err(|error| {
+        Failure::new(
+            format!("can't read the list of the node at `{target}`: {error}"),
+            "the node may run another version of chinthe; ask one that is upgraded",
+        )
+    })?;
     Ok((json, list))
 }
 
@@ -251,7 +280,7 @@ pub fn fetch_events(target: &AdminServer) -> Result<EventList, ClientError> {
     parse(target, &get(target, "/api/v1/events")?)
 }
 
-/// Sets an override. Blocks until the running nodes have it, or for 40 s. Without an answer the
+/// Sets an override. Blocks until the running nodes have it, or for 48 s. Without an answer the
 /// override may be set or not.
 pub fn set_override(
     target: &AdminServer,

@@ -10,7 +10,7 @@ use super::access::Token;
 use super::events::EventLog;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideReply, OverrideRequest};
-use crate::status::{ProxyConnections, Status, Summary};
+use crate::status::{ClientFilter, ClientList, ConnectionList, Status, Summary};
 use crate::telemetry::MetricsFormat;
 use chinthe_config::{Access, ErrorReport};
 
@@ -37,9 +37,12 @@ pub trait Daemon {
     }
     /// The body of `/metrics`. `requests` are the server's own counts.
     fn metrics(&self, format: MetricsFormat, requests: RequestCounts) -> String;
-    /// The open TCP connections of the proxy: those of one service, or all. The result is dropped
-    /// if there is no proxy.
-    fn connections(&self, _service: Option<String>) -> oneshot::Receiver<ProxyConnections> {
+    /// The open connections of all nodes.
+    fn connections(&self, _filter: ClientFilter) -> oneshot::Receiver<Listed<ConnectionList>> {
+        oneshot::channel().1
+    }
+    /// The busiest and the refused clients of all nodes.
+    fn clients(&self, _filter: ClientFilter) -> oneshot::Receiver<Listed<ClientList>> {
         oneshot::channel().1
     }
     /// The address of each node's admin server, by the node's name.
@@ -99,6 +102,12 @@ pub struct Sources {
 /// times, a node that has just lost its power counts as dead before that.
 pub const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// The longest time for which a node waits for the others' answers to a question about clients.
+pub const QUESTION_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A list, or the sentence that a name in its filter is unknown.
+pub type Listed<T> = Result<T, String>;
+
 /// The result of setting an override.
 pub type OverrideResult = Result<OverrideReply, OverrideRefused>;
 
@@ -120,7 +129,8 @@ pub type AdoptResult = Result<String, ErrorReport>;
 /// Why a valid request for an override has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OverrideRefused {
-    /// There is no such service, backend, node or VIP. The text names it.
+    /// There is no such service, backend, node or VIP, or the override would have no effect on it. The
+    /// text says which.
     #[error("{0}")]
     UnknownTarget(String),
     /// The cluster takes no more overrides of backends.
@@ -129,11 +139,17 @@ pub enum OverrideRefused {
         chinthe_core::MAX_OVERRIDES
     )]
     TooMany,
+    /// The cluster takes no more blocks.
+    #[error(
+        "the cluster has the maximum number of blocks, {}; end one with `chinthe unblock`, block a whole network, or use `deny` in the configuration file",
+        chinthe_core::MAX_OVERRIDES
+    )]
+    TooManyBlocks,
     /// The override is set, but these running nodes have not confirmed it.
     #[error("the override is set, but `{}` has not confirmed it, and may go on without it", .0.join("`, `"))]
     Unconfirmed(Vec<String>),
-    /// The node may not be switched off or would not be the best holder of the VIP, or a timed
-    /// override would end one that has no end.
+    /// The node may not be switched off or would not be the best holder of the VIP, a block has all
+    /// clients of a service, or a timed override would end one that has no end.
     #[error("{reason}")]
     Harmful {
         /// What the command would harm, and why.

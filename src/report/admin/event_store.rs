@@ -13,6 +13,8 @@ use chinthe_config::MAX_NODES;
 
 /// A node stores this many events of the cluster.
 const MAX_EVENTS: usize = 2000;
+/// It also stores this many about blocks. A program such as fail2ban causes them without end.
+const MAX_BLOCK_EVENTS: usize = 500;
 /// A node stores the events of this many runs. Each start and each upgrade of a node adds one.
 const MAX_RUNS: usize = 4 * MAX_NODES;
 
@@ -26,6 +28,7 @@ pub(super) struct Entry {
     pub(super) id: u64,
     pub(super) at: Timestamp,
     pub(super) name: Box<str>,
+    pub(super) is_about_block: bool,
     pub(super) node: Box<str>,
     /// The event as JSON. A [`Record`] needs several times the memory, and an upgrade would have to
     /// encode it.
@@ -54,7 +57,8 @@ pub(super) struct EventStore {
     /// The id of the last event that was read from the disk.
     last_loaded_id: u64,
     runs: BTreeMap<u64, LastEvent>,
-    /// How many entries have each name.
+    /// How many entries are about blocks, and how many of the others have each name.
+    blocks: usize,
     counts: BTreeMap<String, usize>,
     /// How often the times of all events were shifted.
     pub(super) shifts: u64,
@@ -82,13 +86,19 @@ impl EventStore {
         }
         let at = record.at;
         self.runs.insert(run, LastEvent { sequence, at });
-        *self.counts.entry(record.name().to_owned()).or_default() += 1;
+        let is_about_block = record.is_about_block();
+        if is_about_block {
+            self.blocks += 1;
+        } else {
+            *self.counts.entry(record.name().to_owned()).or_default() += 1;
+        }
         let microseconds = u64::try_from(at.as_microsecond()).unwrap_or_default();
         self.last_id = microseconds.max(self.last_id + 1);
         self.entries.push_back(Entry {
             id: self.last_id,
             at,
             name: record.name().into(),
+            is_about_block,
             node: record.node().into(),
             json: record.json().into(),
             run,
@@ -97,7 +107,12 @@ impl EventStore {
         if self.runs.len() > MAX_RUNS {
             self.remove_oldest_run();
         }
-        if self.entries.len() > MAX_EVENTS {
+        if self.blocks > MAX_BLOCK_EVENTS
+            && let Some(index) = self.oldest_removable(|entry| entry.is_about_block)
+        {
+            self.remove(index);
+        }
+        if self.entries.len() - self.blocks > MAX_EVENTS {
             self.remove_most_frequent();
         }
         true
@@ -166,24 +181,28 @@ impl EventStore {
     fn remove_most_frequent(&mut self) {
         let frequent = self.counts.iter().max_by_key(|(_, count)| **count);
         let is_frequent = |entry: &Entry| frequent.is_some_and(|(name, _)| **name == *entry.name);
-        // The last event of a run stays, so that each node gets the same version vector.
-        let is_removable = |entry: &Entry| {
-            let last = self.runs.get(&entry.run);
-            last.is_none_or(|last| last.sequence != entry.sequence)
-        };
-        let mut entries = self.entries.iter();
-        let index = entries
-            .position(|entry| is_frequent(entry) && is_removable(entry))
-            .or_else(|| self.entries.iter().position(is_removable));
-        if let Some(index) = index {
+        let index = self.oldest_removable(is_frequent);
+        if let Some(index) = index.or_else(|| self.oldest_removable(|_| true)) {
             self.remove(index);
         }
+    }
+
+    /// The last event of a run stays, so that each node gets the same version vector.
+    fn oldest_removable(&self, is_selected: impl Fn(&Entry) -> bool) -> Option<usize> {
+        self.entries.iter().position(|entry| {
+            let last = || self.runs.get(&entry.run);
+            is_selected(entry) && last().is_none_or(|last| last.sequence != entry.sequence)
+        })
     }
 
     fn remove(&mut self, index: usize) {
         let Some(entry) = self.entries.remove(index) else {
             return;
         };
+        if entry.is_about_block {
+            self.blocks -= 1;
+            return;
+        }
         let name = &*entry.name;
         match self.counts.get_mut(name) {
             Some(count) if *count > 1 => *count -= 1,
@@ -246,6 +265,34 @@ mod tests {
             .map(|entry| entry.sequence)
             .collect::<Vec<_>>();
         assert_eq!((store.entries.len(), first), (MAX_EVENTS, vec![1, 7]));
+    }
+
+    #[test]
+    fn the_events_of_blocks_displace_no_others() {
+        let mut store = EventStore::default();
+        let mut left_out = event("events.left_out", 1, 0, 0);
+        left_out
+            .fields
+            .insert("kind".into(), "client.blocked".into());
+        let others = std::iter::repeat_n(event("backend.down", 1, 0, 0), MAX_EVENTS);
+        let blocks = [
+            event("client.blocked", 1, 0, 0),
+            event("client.unblocked", 1, 0, 0),
+            left_out,
+        ];
+        let blocks = blocks.into_iter().cycle().take(2 * MAX_BLOCK_EVENTS);
+        for (sequence, mut record) in (1..).zip(others.chain(blocks)) {
+            record.set_origin("ha1", 1, sequence);
+            store.add(record);
+        }
+        let kept = store
+            .entries
+            .iter()
+            .filter(|entry| &*entry.name == "backend.down");
+        assert_eq!(
+            (kept.count(), store.entries.len()),
+            (MAX_EVENTS, MAX_EVENTS + MAX_BLOCK_EVENTS)
+        );
     }
 
     #[test]

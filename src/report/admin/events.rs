@@ -27,6 +27,8 @@ use crate::telemetry::Record;
 
 /// How many clients of one listener can follow the event stream at once.
 pub(super) const MAX_SUBSCRIBERS: usize = 32;
+/// How many of the latest events may be about blocks.
+const LATEST_BLOCKS: usize = 5;
 /// How long a browser waits before it reconnects to the event stream, in milliseconds.
 const RETRY_MS: u32 = 1000;
 
@@ -146,11 +148,17 @@ impl EventLog {
     }
 
     /// The id of the event that has arrived last, and the `count` latest events in the order of time.
+    /// Only a few are about blocks.
     pub(super) fn latest(&self, count: usize) -> (u64, Vec<Record>) {
         let store = self.0.borrow();
         let mut entries = Vec::from_iter(&store.entries);
         let last_id = entries.last().map_or(0, |entry| entry.id);
         entries.sort_by_key(|entry| entry.at);
+        let mut blocks = entries.iter().filter(|entry| entry.is_about_block).count();
+        entries.retain(|entry| {
+            blocks -= usize::from(entry.is_about_block);
+            !entry.is_about_block || blocks < LATEST_BLOCKS
+        });
         let older = entries.len().saturating_sub(count);
         let records = entries.into_iter().skip(older).filter_map(Entry::record);
         (last_id, records.collect())

@@ -32,20 +32,21 @@ pub use self::local_node::{DEFAULT_SOCKET, local_target};
 pub use access::{Token, read_token};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
-    AdminServer, ClientError, ServerAddress, adopt, fetch_baseline, fetch_connections,
-    fetch_events, fetch_status, follow_events, forget, reload, report_refusal, set_override,
-    upgrade,
+    AdminServer, ClientError, ServerAddress, adopt, fetch_baseline, fetch_clients,
+    fetch_connections, fetch_events, fetch_status, follow_events, forget, reload, report_refusal,
+    set_override, upgrade,
 };
 pub use daemon::{
-    AdoptRequest, AdoptResult, CONFIRMATION_TIMEOUT, Daemon, OverrideRefused, OverrideResult,
-    ReloadResult, ReloadScope, Reloaded, RequestCounts, Sources,
+    AdoptRequest, AdoptResult, CONFIRMATION_TIMEOUT, Daemon, Listed, OverrideRefused,
+    OverrideResult, QUESTION_TIMEOUT, ReloadResult, ReloadScope, Reloaded, RequestCounts, Sources,
 };
 pub use event_store::{LogPosition, VersionVector};
 pub use events::{EventList, EventLog, LogChanges, StoredEvent};
 pub use host_names::HostNames;
 pub use overrides::{
-    MAX_REASON, OverrideEntry, OverrideList, OverrideReply, OverrideRequest, OverrideSetting,
-    parse_backend, parse_node, parse_override_duration, parse_reason, parse_vip, target_text,
+    MAX_DURATION, MAX_REASON, OverrideEntry, OverrideList, OverrideReply, OverrideRequest,
+    OverrideSetting, network_text, parse_backend, parse_client, parse_close_after, parse_node,
+    parse_override_duration, parse_reason, parse_vip, target_text,
 };
 pub use server::{Listeners, NodeListener, serve};
 pub use tls::Certificate;

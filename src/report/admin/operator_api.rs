@@ -8,18 +8,25 @@ use hyper::{Request, StatusCode, header};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::daemon::{AdoptRequest, CONFIRMATION_TIMEOUT, Daemon, OverrideRefused, ReloadResult};
+use super::daemon::{
+    AdoptRequest, CONFIRMATION_TIMEOUT, Daemon, Listed, OverrideRefused, QUESTION_TIMEOUT,
+    ReloadResult,
+};
 use super::http::{JSON, Reply, closing, is_media_type, json, parameter, problem};
 use super::overrides::OverrideRequest;
-use chinthe_config::is_name;
+use crate::status::ClientFilter;
+use chinthe_config::{is_name, parse_network};
 
 /// The largest request body, in bytes. A valid request for an override has about 200.
 const MAX_BODY: usize = 4 << 10;
 
 /// How long the server waits for a reply of the control loop. That normally takes milliseconds.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same for an override, whose reply waits for the other nodes.
-const OVERRIDE_TIMEOUT: Duration = CONFIRMATION_TIMEOUT.saturating_add(REPLY_TIMEOUT);
+/// The same for an override, whose reply waits for the other nodes. A block also asks them before and
+/// afterwards.
+const OVERRIDE_TIMEOUT: Duration = CONFIRMATION_TIMEOUT
+    .saturating_add(REPLY_TIMEOUT)
+    .saturating_add(QUESTION_TIMEOUT.saturating_mul(2));
 /// The longest time until the server replies to a request for an override.
 pub(super) const LONGEST_OVERRIDE: Duration = START_TIMEOUT.saturating_add(OVERRIDE_TIMEOUT);
 /// How long the drain of a node waits for another one that is starting, and how often it tries.
@@ -28,9 +35,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the server waits for the result of `adopt`. That is longer than the node waits for
 /// keepalived.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the server waits for the list of connections. That is shorter than the client's
+/// How long the server waits for a list of clients. That is shorter than the client's
 /// timeout, so that it gets an error message.
-const READ_TIMEOUT: Duration = Duration::from_millis(4500);
+const READ_TIMEOUT: Duration = QUESTION_TIMEOUT.saturating_add(Duration::from_millis(500));
 /// How long the server waits for a reload or an upgrade. That is enough for both steps of a reload
 /// of all nodes, and shorter than the idle timeout of a connection.
 pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(28);
@@ -83,7 +90,9 @@ pub(super) async fn set_override(
         Some(Err(OverrideRefused::UnknownTarget(detail))) => {
             problem(StatusCode::NOT_FOUND, &detail)
         }
-        Some(Err(refused @ OverrideRefused::TooMany)) => unavailable(&refused.to_string()),
+        Some(Err(refused @ (OverrideRefused::TooMany | OverrideRefused::TooManyBlocks))) => {
+            unavailable(&refused.to_string())
+        }
         Some(Err(failed @ OverrideRefused::Unconfirmed(_))) => {
             problem(StatusCode::GATEWAY_TIMEOUT, &failed.to_string())
         }
@@ -161,25 +170,23 @@ pub(super) async fn baseline(daemon: &dyn Daemon) -> Reply {
     }
 }
 
-/// Replies with the proxy's open connections: all, or those of one service with `?service=myweb`.
-pub(super) async fn connections(query: &str, daemon: &dyn Daemon) -> Reply {
-    let service = parameter(query, "service");
-    if let Some(name) = &service
-        && daemon
-            .status()
-            .services
-            .iter()
-            .all(|known| known.name != *name)
-    {
-        return problem(
-            StatusCode::NOT_FOUND,
-            &format!("there is no service `{name}`"),
-        );
-    }
-    match result_within(READ_TIMEOUT, daemon.connections(service)).await {
-        Some(list) => json(&list),
-        None => unavailable("the proxy did not list its connections in time"),
-    }
+/// Gets a list of connections or clients, with the filter in `query`. The error is the reply.
+pub(super) async fn list<T>(
+    query: &str,
+    ask: impl FnOnce(ClientFilter) -> oneshot::Receiver<Listed<T>>,
+) -> Result<T, Reply> {
+    let client = parameter(query, "client").map(|text| parse_network(&text));
+    let filter = ClientFilter {
+        service: parameter(query, "service"),
+        client: (client.transpose())
+            .map_err(|failure| problem(StatusCode::BAD_REQUEST, &failure.message))?,
+        except: None,
+        backend: parameter(query, "backend"),
+        node: parameter(query, "node"),
+    };
+    let listed = result_within(READ_TIMEOUT, ask(filter)).await;
+    let listed = listed.ok_or_else(|| unavailable("the node did not answer in time"))?;
+    listed.map_err(|unknown| problem(StatusCode::NOT_FOUND, &unknown))
 }
 
 /// Waits for the daemon's result. `None` if the daemon is too slow, or has dropped the request

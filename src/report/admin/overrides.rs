@@ -9,12 +9,16 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use chinthe_config::{Failure, duration_text, is_control, is_name, parse_duration};
+use crate::status::list;
+use chinthe_config::{
+    Failure, IpNet, duration_text, is_control, is_name, parse_duration, parse_network,
+};
 use chinthe_core::{AdminState, OverrideTarget, OverrideValue};
 use chinthe_wire::member_id;
 
 const MIN_DURATION: Duration = Duration::from_secs(1);
-const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
+/// The longest time in an override.
+pub const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// The highest weight of a backend, as in the configuration.
 const MAX_WEIGHT: u16 = 256;
@@ -28,14 +32,16 @@ const ALL_SERVICES: &str = "*";
 /// An operator's request for an override.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OverrideRequest {
-    /// The backend, node or VIP.
+    /// The backend, node, VIP or client.
     pub target: OverrideTarget,
-    /// A state, a weight, or both; for a VIP, a holder.
+    /// A state, a weight, or both; for a VIP, a holder; for a client, whether it is blocked.
     pub settings: Vec<OverrideSetting>,
     /// How long the override lasts. Without a duration it lasts until the next one replaces it.
     pub duration: Option<Duration>,
-    /// Drain a node even if a VIP would not be served without it, and replace an override without an
-    /// end by a timed one.
+    /// For the drain or maintenance of a backend: the time after which its connections are closed.
+    pub close_after: Option<Duration>,
+    /// Drain a node even if a VIP would not be served without it, block all clients of a service, and
+    /// replace an override without an end by a timed one.
     pub force: bool,
     /// Why the operator sets the override.
     pub reason: Option<String>,
@@ -52,6 +58,8 @@ pub enum OverrideSetting {
     /// The name of the node that holds a VIP whenever it can; `None` is the node with the highest
     /// priority.
     Holder(Option<String>),
+    /// Whether a client is refused.
+    Blocked(bool),
 }
 
 /// The overrides in force.
@@ -65,9 +73,12 @@ pub struct OverrideList {
 /// The reply to a request for an override.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverrideReply {
-    /// The overrides of the same backend, node or VIP after the change.
+    /// The overrides of the same target after the change.
     #[serde(flatten)]
     pub overrides: OverrideList,
+    /// For a block: how many connections it has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended: Option<u64>,
     /// Where the override may be missing, although it applies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Failure>,
@@ -76,7 +87,7 @@ pub struct OverrideReply {
 /// One override in force.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverrideEntry {
-    /// The backend, node or VIP.
+    /// The backend, node, VIP or client.
     #[serde(
         serialize_with = "serialize_target",
         deserialize_with = "deserialize_target"
@@ -89,6 +100,9 @@ pub struct OverrideEntry {
     pub since: Timestamp,
     /// When the override ends by itself.
     pub expires: Option<Timestamp>,
+    /// The time after which the backend's connections are closed, such as `2m`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub close_after: Option<String>,
     /// The node that received the request.
     pub by: String,
     /// The operator, such as `alice (user 0 over the socket)`.
@@ -97,6 +111,17 @@ pub struct OverrideEntry {
     /// Why the operator has set the override.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+}
+
+impl OverrideEntry {
+    /// The setting, and when it closes connections.
+    pub fn setting_text(&self) -> String {
+        format!(
+            "{}{}",
+            self.setting,
+            list(", close after ", &self.close_after, "")
+        )
+    }
 }
 
 impl OverrideRequest {
@@ -111,13 +136,23 @@ impl OverrideRequest {
         let state = json.state.map(OverrideSetting::State);
         let weight = json.weight.map(OverrideSetting::Weight);
         let holder = json.holder.map(OverrideSetting::Holder);
+        let blocked = json.blocked.map(OverrideSetting::Blocked);
         let request = Self {
             target: json.target,
+            close_after: (json
+                .close_after
+                .as_deref()
+                .map(parse_close_after)
+                .transpose())
+            .map_err(|error| format!("`close_after`: {error}"))?,
             force: json.force,
             reason: (json.reason.as_deref().map(parse_reason).transpose())
                 .map_err(|error| format!("`reason`: {error}"))?
                 .filter(|reason| !reason.is_empty()),
-            settings: [state, weight, holder].into_iter().flatten().collect(),
+            settings: [state, weight, holder, blocked]
+                .into_iter()
+                .flatten()
+                .collect(),
             duration: duration.map_err(|error| format!("`for`: {error}"))?,
         };
         request.validate()?;
@@ -129,11 +164,17 @@ impl OverrideRequest {
         if self.settings.is_empty() {
             return match self.target {
                 OverrideTarget::Vip { .. } => invalid("a VIP needs a `holder`"),
+                OverrideTarget::Client { .. } => invalid("a client needs `blocked`"),
                 _ => invalid("`state` or `weight` is missing"),
             };
         }
         for setting in &self.settings {
             match (setting, &self.target) {
+                (OverrideSetting::Blocked(_), OverrideTarget::Client { .. }) => {}
+                (_, OverrideTarget::Client { .. }) => {
+                    return invalid("a client has only `blocked`");
+                }
+                (OverrideSetting::Blocked(_), _) => return invalid("only a client has `blocked`"),
                 (OverrideSetting::Holder(Some(node)), OverrideTarget::Vip { .. }) => {
                     check_name("node", node)?;
                 }
@@ -151,7 +192,20 @@ impl OverrideRequest {
                 (OverrideSetting::State(_) | OverrideSetting::Weight(_), _) => {}
             }
         }
-        Ok(())
+        let Some(close_after) = self.close_after else {
+            return Ok(());
+        };
+        let is_out = |setting: &OverrideSetting| matches!(setting, OverrideSetting::State(state) if *state != AdminState::Ready);
+        if matches!(self.target, OverrideTarget::Node { .. }) || !self.settings.iter().any(is_out) {
+            invalid("only the drain or maintenance of a backend can close connections")
+        } else if self
+            .duration
+            .is_some_and(|duration| duration <= close_after)
+        {
+            invalid("the override would end before it closes a connection")
+        } else {
+            Ok(())
+        }
     }
 
     /// The request as the JSON body of a `POST`.
@@ -161,6 +215,8 @@ impl OverrideRequest {
             state: None,
             weight: None,
             holder: None,
+            blocked: None,
+            close_after: self.close_after.map(duration_text),
             duration: self.duration.map(duration_text),
             force: self.force,
             reason: self.reason.clone(),
@@ -170,6 +226,7 @@ impl OverrideRequest {
                 OverrideSetting::State(state) => json.state = Some(*state),
                 OverrideSetting::Weight(weight) => json.weight = Some(*weight),
                 OverrideSetting::Holder(holder) => json.holder = Some(holder.clone()),
+                OverrideSetting::Blocked(blocked) => json.blocked = Some(*blocked),
             }
         }
         serde_json::to_string(&json).expect("text and numbers can be written as JSON")
@@ -179,6 +236,11 @@ impl OverrideRequest {
 /// Reads the duration of an override, such as `30m`.
 pub fn parse_override_duration(text: &str) -> Result<Duration, String> {
     parse_duration(text, MIN_DURATION, MAX_DURATION)
+}
+
+/// Reads the time after which the connections of a backend are closed. It may be `0s`.
+pub fn parse_close_after(text: &str) -> Result<Duration, String> {
+    parse_duration(text, Duration::ZERO, MAX_DURATION)
 }
 
 /// Reads the reason of an override: one short line.
@@ -222,6 +284,10 @@ struct RequestJson {
         skip_serializing_if = "Option::is_none"
     )]
     holder: Option<Option<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    blocked: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    close_after: Option<String>,
     #[serde(rename = "for", skip_serializing_if = "Option::is_none")]
     duration: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -277,6 +343,24 @@ pub fn parse_vip(name: &str) -> Result<OverrideTarget, String> {
     Ok(OverrideTarget::Vip { vip: name.into() })
 }
 
+/// Reads an address or a network as the target of a block: in one service, or with `None` in all.
+pub fn parse_client(network: &str, service: Option<&str>) -> Result<OverrideTarget, String> {
+    service.map_or(Ok(()), |name| check_name("service", name))?;
+    Ok(OverrideTarget::Client {
+        network: parse_network(network).map_err(|failure| failure.message)?,
+        service: service.map(str::to_owned),
+    })
+}
+
+/// A network as text. A single address has no prefix length.
+pub fn network_text(network: &IpNet) -> String {
+    if network.prefix_len() == network.max_prefix_len() {
+        network.addr().to_string()
+    } else {
+        network.to_string()
+    }
+}
+
 fn check_name(kind: &str, name: &str) -> Result<(), String> {
     if is_name(name) {
         Ok(())
@@ -287,11 +371,15 @@ fn check_name(kind: &str, name: &str) -> Result<(), String> {
 
 /// An [`OverrideTarget`] in JSON, such as `{"backend": "myweb/web1"}`.
 #[derive(Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "lowercase", deny_unknown_fields)]
 enum TargetJson {
     Backend(String),
     Node(String),
     Vip(String),
+    Client {
+        network: String,
+        service: Option<String>,
+    },
 }
 
 fn serialize_target<S: Serializer>(
@@ -304,6 +392,10 @@ fn serialize_target<S: Serializer>(
         | OverrideTarget::Address { .. } => TargetJson::Backend(target_text(target)),
         OverrideTarget::Node { node } => TargetJson::Node(node.clone()),
         OverrideTarget::Vip { vip } => TargetJson::Vip(vip.clone()),
+        OverrideTarget::Client { network, service } => TargetJson::Client {
+            network: network_text(network),
+            service: service.clone(),
+        },
     };
     json.serialize(serializer)
 }
@@ -315,11 +407,12 @@ fn deserialize_target<'de, D: Deserializer<'de>>(
         TargetJson::Backend(text) => parse_backend(&text),
         TargetJson::Node(name) => parse_node(&name),
         TargetJson::Vip(name) => parse_vip(&name),
+        TargetJson::Client { network, service } => parse_client(&network, service.as_deref()),
     };
     target.map_err(de::Error::custom)
 }
 
-/// A target as text: `myweb/web1`, `node ha1`, `vi_1`.
+/// A target as text: `myweb/web1`, `node ha1`, `vi_1`, `client 192.0.2.7 of myweb`.
 pub fn target_text(target: &OverrideTarget) -> String {
     match target {
         OverrideTarget::Backend { service, backend } => format!("{service}/{backend}"),
@@ -331,6 +424,13 @@ pub fn target_text(target: &OverrideTarget) -> String {
         } => format!("{service}/{backend}/{address}"),
         OverrideTarget::Node { node } => format!("node {node}"),
         OverrideTarget::Vip { vip } => vip.clone(),
+        OverrideTarget::Client { network, service } => {
+            format!(
+                "client {}{}",
+                network_text(network),
+                list(" of ", service, "")
+            )
+        }
     }
 }
 
@@ -340,6 +440,7 @@ impl From<&OverrideSetting> for OverrideValue {
             OverrideSetting::State(state) => Self::State(*state),
             OverrideSetting::Weight(weight) => Self::Weight(*weight),
             OverrideSetting::Holder(holder) => Self::Holder(holder.as_deref().map(member_id)),
+            OverrideSetting::Blocked(blocked) => Self::Blocked(*blocked),
         }
     }
 }
@@ -352,6 +453,8 @@ impl fmt::Display for OverrideSetting {
             Self::Weight(None) => f.write_str("weight as configured"),
             Self::Holder(Some(node)) => write!(f, "holder {node}"),
             Self::Holder(None) => f.write_str("automatic choice of the holder"),
+            Self::Blocked(true) => f.write_str("blocked"),
+            Self::Blocked(false) => f.write_str("not blocked"),
         }
     }
 }
@@ -433,6 +536,7 @@ mod tests {
         ];
         for (text, (target, settings, seconds)) in cases {
             let request = OverrideRequest {
+                close_after: None,
                 force: false,
                 reason: None,
                 target,
@@ -532,6 +636,7 @@ mod tests {
     fn a_list_is_the_same_after_writing_and_reading_it() {
         let since: Timestamp = "2026-11-22T10:00:00Z".parse().expect("a valid timestamp");
         let entry = |setting, expires| OverrideEntry {
+            close_after: None,
             target: web1(),
             setting,
             since,
@@ -554,5 +659,63 @@ mod tests {
             serde_json::from_str::<OverrideList>(&text).expect("it can be read"),
             list
         );
+    }
+
+    #[test]
+    fn a_block_names_its_network_in_one_form() {
+        for (written, read) in [
+            ("10.1.0.66/32", "client 10.1.0.66 of db"),
+            ("10.1.0.66/24", "client 10.1.0.0/24 of db"),
+            ("::ffff:10.1.0.66", "client 10.1.0.66 of db"),
+            ("2001:DB8::0001", "client 2001:db8::1 of db"),
+        ] {
+            assert_eq!(
+                target_text(&parse_client(written, Some("db")).unwrap()),
+                read
+            );
+        }
+        assert!(parse_client("10.1.0.66:5432", None).is_err());
+    }
+
+    #[test]
+    fn a_request_to_block_or_to_close_connections_needs_a_target_that_it_can_act_on() {
+        let (client, backend) = (r#"{"client":{"network":"::1"}}"#, r#"{"backend":"a/b"}"#);
+        for (target, rest, is_valid) in [
+            (client, r#""blocked":true"#, true),
+            (client, r#""state":"drain""#, false),
+            (
+                r#"{"client":{"network":"::1","servise":"a"}}"#,
+                r#""blocked":true"#,
+                false,
+            ),
+            (backend, r#""blocked":true"#, false),
+            (backend, r#""state":"maint","close_after":"0s""#, true),
+            (
+                backend,
+                r#""state":"drain","close_after":"1m","for":"61s""#,
+                true,
+            ),
+            (
+                backend,
+                r#""state":"drain","close_after":"1m","for":"1m""#,
+                false,
+            ),
+            (backend, r#""state":"ready","close_after":"1m""#, false),
+            (
+                r#"{"node":"a"}"#,
+                r#""state":"drain","close_after":"1m""#,
+                false,
+            ),
+        ] {
+            let parsed =
+                OverrideRequest::parse(format!(r#"{{"target":{target},{rest}}}"#).as_bytes());
+            assert_eq!(parsed.is_ok(), is_valid, "{target} {rest}");
+            if let Ok(request) = parsed {
+                assert_eq!(
+                    OverrideRequest::parse(request.to_json().as_bytes()),
+                    Ok(request)
+                );
+            }
+        }
     }
 }

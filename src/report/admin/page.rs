@@ -5,6 +5,7 @@
 //! again after each event and updates what has changed. Without a script, the page reloads itself.
 //! Names from other nodes are untrusted text; the template escapes them.
 
+mod clients;
 mod controls;
 mod tables;
 
@@ -20,12 +21,14 @@ use super::http::{Reply, reply, with_header};
 use super::overrides::OverrideList;
 use super::reader::Reader;
 use crate::status::text::vip_state_text;
-use crate::status::{MemberState, ProblemText, Serving, Status};
+use crate::status::{ClientList, MemberState, ProblemText, Serving, Status};
 use crate::telemetry::timeline::{self, Line};
 
 pub(super) const STYLE: &str = "/page.css";
 pub(super) const SCRIPT: &str = "/page.js";
 pub(super) const ICON: &str = "/page.svg";
+/// The part of the page that only operators get.
+pub(super) const CLIENTS: &str = "/page/clients";
 
 /// The page shows this many of the timeline's latest lines.
 const EVENTS: usize = 40;
@@ -57,6 +60,13 @@ pub(super) fn page(context: &Context, reader: Reader, may_write: bool) -> Reply 
         now: Timestamp::now(),
     };
     secured("text/html; charset=utf-8", document(&page).into_string())
+}
+
+pub(super) fn clients(list: ClientList, overrides: &OverrideList) -> Reply {
+    secured(
+        "text/html; charset=utf-8",
+        clients::section(list, overrides).into_string(),
+    )
 }
 
 /// The reply with the page's style sheet, script or icon; `None` for any other path.
@@ -126,6 +136,7 @@ fn document(page: &Page<'_>) -> Markup {
                     (controls::pending(status, page.overrides))
                     (tables::overrides(status))
                     (tables::nodes(status))
+                    section #clients data-live aria-label="Clients" {}
                     @for service in &status.services { (tables::service(service, status, page.now)) }
                     div.pair {
                         (node(status))

@@ -1,10 +1,12 @@
 //! What a client gets of the status and of the events.
 //!
 //! The output of a failed command can contain a password, for example in a traceback. Every local
-//! user can reach the TCP port, so only operators get that output. The others get the exit status.
+//! user can reach the TCP port, so only operators get that output. The others get the exit status. The
+//! addresses of blocked clients are personal data, and only for operators, too.
 
 use serde_json::Value;
 
+use super::overrides::OverrideList;
 use crate::status::{Problem, ProblemText, Status};
 use crate::telemetry::Record;
 use chinthe_core::{CheckFailure, CommandFailure};
@@ -29,6 +31,9 @@ impl Reader {
         for problem in &mut status.problems {
             remove_from_problem(problem, &status.node);
         }
+        for block in status.overrides.iter_mut().filter(|entry| entry.is_block) {
+            (block.target, block.reason) = ("a client".into(), None);
+        }
         // Through JSON, so that no field is forgotten.
         let mut json = serde_json::to_value(&status).expect("a status can be written as JSON");
         if remove_from_texts(&mut json) {
@@ -38,8 +43,15 @@ impl Reader {
         }
     }
 
+    pub(super) fn overrides(self, mut list: OverrideList) -> OverrideList {
+        list.entries
+            .retain(|entry| self == Self::Operator || !entry.target.is_client());
+        list
+    }
+
     pub(super) fn event(self, mut record: Record) -> Record {
         if self == Self::Other {
+            record.hide_client();
             for value in record.fields.values_mut() {
                 remove_from_texts(value);
             }

@@ -14,6 +14,7 @@ use super::{events_api, monitoring_api, operator_api, page};
 use chinthe_config::Access;
 
 const ADOPT: &str = "/api/v1/adopt";
+const CLIENTS: &str = "/api/v1/clients";
 const CONNECTIONS: &str = "/api/v1/connections";
 const BASELINE: &str = "/api/v1/baseline";
 const FORGET: &str = "/api/v1/forget";
@@ -25,11 +26,12 @@ const RELOAD: &str = "/api/v1/reload";
 const UPGRADE: &str = "/api/v1/upgrade";
 
 /// All paths that the server answers. The request counts have a label for each.
-pub(super) const PATHS: [&str; 19] = [
+pub(super) const PATHS: [&str; 21] = [
     "/",
     page::STYLE,
     page::SCRIPT,
     page::ICON,
+    page::CLIENTS,
     "/livez",
     "/readyz",
     "/active",
@@ -38,6 +40,7 @@ pub(super) const PATHS: [&str; 19] = [
     "/api/v1/prometheus/targets",
     ADOPT,
     BASELINE,
+    CLIENTS,
     CONNECTIONS,
     EVENTS,
     FORGET,
@@ -138,15 +141,16 @@ async fn answer_path(
             change(path, request, client, context).await
         }
         (_, ADOPT | FORGET | REFUSAL | RELOAD | UPGRADE) => method_not_allowed("POST"),
-        (&Method::GET | &Method::HEAD, CONNECTIONS) => {
-            // Listing connections needs an operator's rights. The addresses and ports of clients
-            // are personal data, and all that an attacker needs to aim forged packets at a
-            // connection.
+        (&Method::GET | &Method::HEAD, CLIENTS | CONNECTIONS | page::CLIENTS) => {
+            // The addresses and ports of clients are personal data, and all that an attacker needs to
+            // aim forged packets at a connection.
             if let Err(denied) = authorize(&request, client.transport, context.token.as_ref()) {
                 return closing(*denied);
             }
-            operator_api::connections(request.uri().query().unwrap_or_default(), &*context.daemon)
+            let query = request.uri().query().unwrap_or_default();
+            list(path, query, context)
                 .await
+                .unwrap_or_else(|error| error)
         }
         (&Method::GET | &Method::HEAD, BASELINE) => match client.transport {
             // Each request makes work for the control loop.
@@ -168,6 +172,20 @@ async fn answer_path(
         (_, ADMINISTRATION) => method_not_allowed("GET, HEAD, POST"),
         _ => method_not_allowed("GET, HEAD"),
     }
+}
+
+async fn list(path: &str, query: &str, context: &Context) -> Result<Reply, Reply> {
+    let daemon = &*context.daemon;
+    if path == CONNECTIONS {
+        return Ok(json(
+            &operator_api::list(query, |filter| daemon.connections(filter)).await?,
+        ));
+    }
+    let clients = operator_api::list(query, |filter| daemon.clients(filter)).await?;
+    Ok(match path {
+        CLIENTS => json(&clients),
+        _ => page::clients(clients, &daemon.overrides()),
+    })
 }
 
 /// Answers a `POST`. Each one needs an operator's rights.
@@ -243,7 +261,7 @@ fn read(path: &str, request: &Request<Incoming>, client: &Client, context: &Cont
             events_api::stream(request, reader, client, context)
         }
         EVENTS => events_api::list(query, reader, context),
-        ADMINISTRATION => json(&context.daemon.overrides()),
+        ADMINISTRATION => json(&reader.overrides(context.daemon.overrides())),
         _ => page::file(path).unwrap_or_else(not_found),
     }
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
+use strum::VariantArray;
 
 use super::members::timestamp_from_unix_ms;
 use crate::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
 use crate::status::{self, Snapshot, member_name};
-use chinthe_config::Identity;
+use chinthe_config::{Identity, duration_text};
 use chinthe_core::{
     Override, OverrideKind, OverrideTarget, OverrideValue, Overrides, Roster, Time,
 };
@@ -46,6 +47,7 @@ pub(super) fn override_statuses(snapshot: &Snapshot) -> Vec<status::Override> {
             .any(|known| known.elected_as() == vip),
         OverrideTarget::Backend { .. }
         | OverrideTarget::Address { .. }
+        | OverrideTarget::Client { .. }
         | OverrideTarget::Node { .. } => true,
     });
     let entries = in_force.into_iter();
@@ -73,14 +75,9 @@ pub fn overrides_of_target(
     target: &OverrideTarget,
     now: Time,
 ) -> OverrideList {
-    let deciding = [
-        OverrideKind::State,
-        OverrideKind::Weight,
-        OverrideKind::Holder,
-    ]
-    .into_iter()
-    .filter(|kind| overrides.exceptions(target, *kind).next().is_none())
-    .filter_map(|kind| overrides.deciding(target, kind));
+    let deciding = (OverrideKind::VARIANTS.iter().copied())
+        .filter(|kind| overrides.exceptions(target, *kind).next().is_none())
+        .filter_map(|kind| overrides.deciding(target, kind));
     let mut deciding: Vec<_> = deciding.collect();
     deciding.sort_by_key(|(target, _)| *target);
     list_unexpired(deciding.into_iter(), roster, identity, now)
@@ -116,12 +113,14 @@ pub fn override_entry(
             OverrideValue::Holder(holder) => {
                 OverrideSetting::Holder(holder.map(|id| member_name(roster, identity, id)))
             }
+            OverrideValue::Blocked(blocked) => OverrideSetting::Blocked(blocked),
         },
         // Another node's clock can be so wrong that the time is out of range.
         since: timestamp_from_unix_ms(entry.stamp.milliseconds).unwrap_or(Timestamp::MAX),
         expires: entry
             .expires_unix_ms
             .map(|ms| timestamp_from_unix_ms(ms).unwrap_or(Timestamp::MAX)),
+        close_after: entry.close_after.map(duration_text),
         by: member_name(roster, identity, entry.stamp.writer),
         author: text(&entry.author),
         reason: text(&entry.reason),
@@ -131,10 +130,11 @@ pub fn override_entry(
 fn override_status(entry: OverrideEntry) -> status::Override {
     let setting = match &entry.setting {
         OverrideSetting::Holder(Some(node)) => format!("moved to {node}"),
-        other => other.to_string(),
+        _ => entry.setting_text(),
     };
     status::Override {
         target: target_text(&entry.target),
+        is_block: entry.target.is_client(),
         setting,
         until: entry.expires,
         by: entry.by,

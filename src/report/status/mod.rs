@@ -13,6 +13,7 @@
 
 mod candidates;
 mod causes;
+mod clients;
 mod connections;
 pub mod explanation;
 pub mod goal;
@@ -38,7 +39,8 @@ pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 pub(crate) use self::candidates::candidates;
 pub use self::candidates::describe_faults;
 pub use self::causes::group_by_cause;
-pub use self::connections::{Connection, ProxyConnections};
+pub use self::clients::{Client, ClientList, LastRefusal};
+pub use self::connections::{ClientFilter, Connection, ConnectionList, MissingNode};
 pub use self::incidents::Incidents;
 pub use self::model::*;
 pub use self::node_names::{member_name, peer_from_config_entry};

@@ -102,11 +102,14 @@ pub struct Summary {
     pub problems: Vec<ProblemText>,
 }
 
-/// An operator's change of a backend, a node or a VIP.
+/// An operator's change of a backend, a node or a VIP, or the block of a client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Override {
-    /// The backend, node or VIP, such as `myweb/web1`, `node ha1` or `vi_1`.
+    /// Such as `myweb/web1`, `node ha1`, `vi_1` or `client 192.0.2.7`.
     pub target: String,
+    /// Whether the target is a client. Only operators get its address and the reason.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_block: bool,
     /// What the operator has set, such as `drain`, `weight 5` or `moved to ha2`.
     pub setting: String,
     /// When the override expires; `None` if it lasts until the next one.

@@ -16,6 +16,9 @@ pub(super) const EVENTS: &str = "chinthe::event";
 /// The name of the event that reports a storm.
 pub(super) const LEFT_OUT: &str = "events.left_out";
 
+/// How the names of the events about blocks begin.
+pub(super) const BLOCKS: &str = "client.";
+
 /// The field with the name of an event's node. In the timeline each event has it.
 pub(super) const NODE: &str = "node";
 /// The field with the nodes that have reported an event alike. Only a line of the timeline has it.
@@ -51,7 +54,7 @@ impl EventDescription {
             let piece = |(index, piece): (usize, &str)| match fields.get(piece) {
                 _ if index % 2 == 0 => Some(piece.to_owned()),
                 Some(Value::String(word))
-                    if matches!(piece, "cause" | "reason") && self.name != "override.set" =>
+                    if matches!(piece, "cause" | "reason") && !self.fields.contains(&"by") =>
                 {
                     Some(in_words(word))
                 }
@@ -259,6 +262,12 @@ events! {
     INFO "override.expired" OverrideExpired(target: &'a str, value: &'a str)
         "The time of `--for` is over, so the override has ended."
         => "The time of `{target}` ({value}) is over.";
+    INFO "client.blocked" ClientBlocked(client: &'a str, service: Option<&'a str>, duration: &'a str, by: &'a str, reason: Option<&'a str>)
+        "An operator has blocked a client on this node. Only the log, the admin socket and clients with the token get `client` and `reason`."
+        => "An operator has blocked `{client}`[ in `{service}`] ({duration}, by {by})[: {reason}].";
+    INFO "client.unblocked" ClientUnblocked(client: &'a str, service: Option<&'a str>, by: Option<&'a str>, reason: Option<&'a str>)
+        "An operator has ended a block on this node. Without `by`, the time of `--for` is over."
+        => "The block of `{client}`[ in `{service}`] has ended[, by {by}][: {reason}].";
     ERROR "state.damaged" StateDamaged(file: &'a str, error: &'a str)
         "The node can't read a file of its state directory, and has set it aside."
         => "This node has set a damaged file aside as {file}: {error}.";

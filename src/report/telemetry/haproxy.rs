@@ -407,7 +407,12 @@ fn weight(server: &Backend) -> u64 {
 }
 
 fn denied(service: &Service) -> u64 {
-    rejected(service, Rejection::SourceLimit) + rejected(service, Rejection::NotAllowed)
+    let reasons = [
+        Rejection::SourceLimit,
+        Rejection::NotAllowed,
+        Rejection::Blocked,
+    ];
+    reasons.map(|reason| rejected(service, reason)).iter().sum()
 }
 
 /// The connections that have passed the rules for clients' addresses.

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
-use super::event::{EVENTS, EventDescription, NODE};
+use super::event::{BLOCKS, EVENTS, EventDescription, LEFT_OUT, NODE};
 use chinthe_config::printable;
 
 /// One record of the log.
@@ -97,6 +97,21 @@ impl Record {
     pub fn node(&self) -> &str {
         let node = self.fields.get(NODE).and_then(Value::as_str);
         node.unwrap_or_default()
+    }
+
+    /// Whether the event is about a block, or about a storm of such events.
+    pub fn is_about_block(&self) -> bool {
+        let kind = self.fields.get("kind").filter(|_| self.name() == LEFT_OUT);
+        let name = kind.and_then(Value::as_str).unwrap_or(self.name());
+        name.starts_with(BLOCKS)
+    }
+
+    /// Removes the address of a blocked client, and the reason, which may repeat it.
+    pub fn hide_client(&mut self) {
+        if self.name().starts_with(BLOCKS) {
+            self.fields.insert("client".into(), "a client".into());
+            self.fields.shift_remove("reason");
+        }
     }
 
     /// The run and the sequence number of an event in the timeline.

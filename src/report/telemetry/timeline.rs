@@ -16,8 +16,8 @@ const LONGEST_DELAY: SignedDuration = SignedDuration::from_secs(15);
 /// A line with more nodes than this has their number instead of their names.
 const MAX_NAMES: usize = 6;
 /// The fields that tell what an event is about.
-const SUBJECT_FIELDS: [&str; 7] = [
-    "service", "backend", "check", "member", "vip", "kind", "target",
+const SUBJECT_FIELDS: [&str; 8] = [
+    "client", "service", "backend", "check", "member", "vip", "kind", "target",
 ];
 
 /// One event, or equal events of several nodes.

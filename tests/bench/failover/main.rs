@@ -22,6 +22,7 @@ mod fault;
 mod growth;
 mod init;
 mod largest;
+mod lateness;
 mod limits;
 mod load;
 mod options;

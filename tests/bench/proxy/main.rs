@@ -13,11 +13,14 @@
     reason = "no node runs this code"
 )]
 
+mod clients;
 mod contenders;
 mod copy;
 mod costs;
 mod instructions;
 mod kernel;
+#[path = "../failover/lateness.rs"]
+mod lateness;
 mod load;
 mod local_ports;
 #[path = "../../e2e/support/mixed_traffic.rs"]
@@ -174,6 +177,9 @@ struct Options {
     /// Only measure how long connections stand still in an upgrade, in network namespaces.
     #[arg(long)]
     upgrade: bool,
+    /// Only measure `connections` and `clients` with 8 nodes, in network namespaces.
+    #[arg(long)]
+    clients: bool,
     /// Only measure load that lasts, in network namespaces. A run has nine intervals of ten times
     /// `--seconds`. The variable `CHINTHE_PROGRAM` names another build of chinthe.
     #[arg(long)]
@@ -223,6 +229,7 @@ fn main() -> Result<()> {
         || options.paths
         || options.scale
         || options.upgrade
+        || options.clients
         || options.costs);
     if has_peers {
         contenders::prefer_current_haproxy()?;
@@ -253,7 +260,10 @@ fn main() -> Result<()> {
         return instructions::main(options.record_instructions, tempfile::tempdir()?.path());
     }
     if options.upgrade {
-        return upgrade::main(&options);
+        return in_sandbox(upgrade::measure, &options);
+    }
+    if options.clients {
+        return in_sandbox(clients::measure, &options);
     }
     if options.server_names {
         return server_names::main(&options);
@@ -494,3 +504,25 @@ const BACKENDS: usize = 2;
 const COUNTED: u64 = 2_000;
 /// The limit of system calls for a connection with one request, with timeouts of 5 minutes.
 const MOST_CALLS: f64 = 13.0;
+
+/// Runs a measurement that needs a lab.
+fn in_sandbox(
+    measure: fn(chinthe_lab::Sandbox, &Options) -> Result<()>,
+    options: &Options,
+) -> Result<()> {
+    let run = |sandbox| {
+        let result = measure(sandbox, options);
+        u8::from(result.inspect_err(|error| eprintln!("{error:#}")).is_err())
+    };
+    match chinthe_lab::enter(run) {
+        Ok(status) => anyhow::ensure!(
+            status == std::process::ExitCode::SUCCESS,
+            "the measurement has failed"
+        ),
+        Err(error) => {
+            eprintln!("{error}");
+            contenders::missing("support for network namespaces")?;
+        }
+    }
+    Ok(())
+}

@@ -4,14 +4,12 @@
 //! them send an echo every 0.5 s, and ten all the time, so that no stall falls between two echoes.
 
 use std::fs;
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use chinthe_lab::{ClientPlan, Lab, Sandbox, TARGET, enter, holds_within};
+use chinthe_lab::{ClientPlan, Lab, Sandbox, TARGET, holds_within};
 
 use crate::Options;
-use crate::contenders::missing;
 use crate::mixed_traffic::{FEW, Kind, Mix, Traffic};
 
 const MANY: Mix = [
@@ -29,22 +27,7 @@ const MANY: Mix = [
 const LIMIT: Duration = Duration::from_millis(100);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) fn main(options: &Options) -> Result<()> {
-    let run = |sandbox| {
-        let result = measure(sandbox, options);
-        u8::from(result.inspect_err(|error| eprintln!("{error:#}")).is_err())
-    };
-    match enter(run) {
-        Ok(status) => ensure!(status == ExitCode::SUCCESS, "the measurement has failed"),
-        Err(error) => {
-            eprintln!("{error}");
-            missing("support for network namespaces")?;
-        }
-    }
-    Ok(())
-}
-
-fn measure(sandbox: Sandbox, options: &Options) -> Result<()> {
+pub(crate) fn measure(sandbox: Sandbox, options: &Options) -> Result<()> {
     let (rounds, window) = options.rounds_and_window();
     let mix = if options.smoke { FEW } else { MANY };
     let builder = Lab::builder(sandbox).program(env!("CARGO_BIN_EXE_chinthe"));

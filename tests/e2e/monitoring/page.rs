@@ -22,6 +22,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_row_keeps_its_place_and_focus_while_other_backends_change).heavy(),
     test_fn!(an_action_has_the_warning_and_the_verdict_of_its_command).heavy(),
     test_fn!(an_action_works_at_the_address_of_the_lab_also_after_a_failover).heavy(),
+    test_fn!(with_the_token_it_shows_the_clients_and_blocks_one).heavy(),
     test_fn!(old_data_is_marked_when_the_node_does_not_answer).heavy(),
     test_fn!(without_scripts_it_shows_tables_and_reloads_itself).heavy(),
 ];
@@ -155,6 +156,52 @@ fn a_failover_shows_within_a_second(sandbox: Sandbox) -> Outcome {
         "document.title.startsWith('! vi_1 on ha2')",
     )?;
     assert_nothing_is_cut_off(&browser)?;
+    assert_no_errors(&browser)
+}
+
+fn with_the_token_it_shows_the_clients_and_blocks_one(sandbox: Sandbox) -> Outcome {
+    if !is_installed() {
+        return Ok(());
+    }
+    let (cluster, browser) = start(sandbox)?;
+    let client = cluster.lab.machine("client")?.address();
+    let has_client = format!("document.body.textContent.includes('{client}')");
+    assert_eq!(browser.run(&format!("return {has_client}"))?, false);
+    enter_token(&browser, TOKEN)?;
+    let button = |action| format!("#clients button[data-name='{client}'][data-state='{action}']");
+    let result = "document.querySelector('#result').textContent";
+    for (action, text) in [
+        ("block", "blocked. Connections ended: "),
+        ("unblock", "unblocked."),
+    ] {
+        browser.wait_for(
+            "the button",
+            &format!("!!document.querySelector(\"{}\")", button(action)),
+        )?;
+        if let Some(directory) = env::var_os(PICTURES) {
+            browser.screenshot(&Path::new(&directory).join(format!("{action}.png")))?;
+        }
+        browser.click(&button(action))?;
+        browser.click("#confirm-yes")?;
+        browser.wait_for(
+            "the answer",
+            &format!("{result}.startsWith('{client}: {text}')"),
+        )?;
+        let since = std::time::Instant::now();
+        cluster.wait_for("the effect on the client", || {
+            let tally = cluster.client.tally(since);
+            if action == "block" {
+                tally.failed() > 0
+            } else {
+                tally.answered() > 0
+            }
+        })?;
+    }
+    browser.click("#forget")?;
+    browser.wait_for(
+        "the clients to be hidden",
+        "!document.querySelector('#clients').firstChild",
+    )?;
     assert_no_errors(&browser)
 }
 

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, Node, Sandbox, TARGET, holds_within};
 
-use super::upgrade::previous_release;
 use crate::support::cluster::{self, SEED, WAIT_TIMEOUT, backend, file, is_ready, members};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
+use crate::support::reload::previous_release;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drain_reaches_all_nodes_and_survives_their_restarts),

@@ -2,7 +2,6 @@
 
 use std::env;
 use std::error::Error;
-use std::ffi::OsString;
 use std::fs;
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
@@ -19,7 +18,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::tell;
-use crate::support::reload::{INSTALLED, install};
+use crate::support::reload::{INSTALLED, install, previous_release};
 use crate::support::reload::{answers, change, digest, file, ready, term};
 
 pub(super) const TESTS: &[Test] = &[
@@ -518,15 +517,6 @@ fn a_long_interval_keeps_vip_and_connections(sandbox: Sandbox) -> Outcome {
     assert_untouched(&cluster, began, term)?;
     assert_all_survive(sessions);
     Ok(())
-}
-
-/// The binary of the previous release. Without one, the test is reported as skipped.
-pub(super) fn previous_release() -> Option<OsString> {
-    let previous = env::var_os("CHINTHE_PREVIOUS");
-    if previous.is_none() {
-        println!("skipped: CHINTHE_PREVIOUS names no binary; `tests/run --long` sets it");
-    }
-    previous
 }
 
 fn a_backup_removes_no_port_while_the_holder_has_the_previous_release(sandbox: Sandbox) -> Outcome {

@@ -318,8 +318,8 @@ fn with_clients(
     Ok(tally)
 }
 
-fn start_postgres(
-    cluster: &Cluster<BehindRouter>,
+pub(super) fn start_postgres<P>(
+    cluster: &Cluster<P>,
     programs: &std::path::Path,
     port: u16,
 ) -> Outcome {

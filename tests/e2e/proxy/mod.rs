@@ -2,6 +2,7 @@
 
 mod backend_names;
 mod backends;
+mod clients;
 mod cluster_limit;
 mod connections;
 mod dns;
@@ -20,6 +21,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     health_checks::TESTS,
     backend_names::TESTS,
     connections::TESTS,
+    clients::TESTS,
     cluster_limit::TESTS,
     sustained::TESTS,
     udp::TESTS,

@@ -110,3 +110,12 @@ pub(crate) fn install(program: impl AsRef<Path>) -> std::io::Result<()> {
 pub(crate) fn tell(lab: &Lab, words: &[&str]) -> Result<(), LabError> {
     lab.node("ha1")?.command().args(words).succeed().map(drop)
 }
+
+/// The binary of the previous release. Without one, the test is reported as skipped.
+pub(crate) fn previous_release() -> Option<std::ffi::OsString> {
+    let previous = std::env::var_os("CHINTHE_PREVIOUS");
+    if previous.is_none() {
+        println!("skipped: CHINTHE_PREVIOUS names no binary; `tests/run --long` sets it");
+    }
+    previous
+}

@@ -903,6 +903,7 @@ fn draw_value(example: OverrideValue, random: &mut Random, nodes: usize) -> Over
             AdminState::Ready,
         ])),
         OverrideValue::Weight(_) => OverrideValue::Weight(random.pick(&[None, Some(0), Some(256)])),
+        OverrideValue::Blocked(_) => OverrideValue::Blocked(random.pick(&[false, true])),
         OverrideValue::Holder(_) => {
             let to = member(random.below(nodes));
             OverrideValue::Holder(random.pick(&[None, Some(to), Some(to)]))

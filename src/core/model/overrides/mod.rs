@@ -1,26 +1,30 @@
-//! Operator overrides: drained or paused backends and nodes, weights, and VIPs that are pinned to a
-//! node.
+//! Operator overrides: drained or paused backends and nodes, weights, VIPs that are pinned to a
+//! node, and blocked clients.
 //!
 //! Every node has all overrides, stores them on its disk, and passes them on. Of two overrides for the
 //! same target and kind the one with the later stamp applies, also if it arrives first. So all nodes
 //! that have received the same overrides agree.
 
+mod client_orders;
 mod history;
 mod portable;
 mod table;
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
+pub use self::client_orders::{Block, CLOSING_STEPS, ClientOrders};
 pub use self::history::OverrideHistory;
 pub use self::portable::{PortableOverride, StoredOverrides};
 pub use self::table::{AddressOverrides, MAX_OVERRIDES, MAX_TABLE_ENTRIES, Overrides};
 
 use crate::model::{MemberId, Time};
 
-/// The backend, node or VIP to which an operator override applies, by name.
+/// The backend, node, VIP or client to which an operator override applies, by name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -41,22 +45,56 @@ pub enum OverrideTarget {
         backend: String,
         address: SocketAddr,
     },
+    /// The clients from a network, which has no host bits: in one service, or with `None` in all.
+    Client {
+        network: IpNet,
+        service: Option<String>,
+    },
 }
 
 impl OverrideTarget {
-    /// For `SERVICE/BACKEND`, the target `*/BACKEND`.
+    /// The same backend or clients in all services, such as `*/BACKEND` for `SERVICE/BACKEND`.
     fn in_all_services(&self) -> Option<Self> {
         match self {
             Self::Backend { backend, .. } => Some(Self::Everywhere {
                 backend: backend.clone(),
             }),
+            Self::Client {
+                network,
+                service: Some(_),
+            } => Some(Self::Client {
+                network: *network,
+                service: None,
+            }),
             _ => None,
         }
     }
 
-    /// Whether this is `*/BACKEND`, and `other` is the same backend in one service.
+    const fn is_for_all_services(&self) -> bool {
+        matches!(
+            self,
+            Self::Everywhere { .. } | Self::Client { service: None, .. }
+        )
+    }
+
+    /// Whether this is for all services, and `other` is the same backend or network in one.
     fn includes(&self, other: &Self) -> bool {
-        matches!((self, other), (Self::Everywhere { backend: name }, Self::Backend { backend, .. }) if backend == name)
+        match (self, other) {
+            (Self::Everywhere { backend: name }, Self::Backend { backend, .. }) => backend == name,
+            (
+                Self::Client {
+                    network: own,
+                    service: None,
+                },
+                Self::Client { network, service },
+            ) => network == own && service.is_some(),
+            _ => false,
+        }
+    }
+
+    /// Whether the target is that of a block.
+    pub const fn is_client(&self) -> bool {
+        matches!(self, Self::Client { .. })
     }
 
     const fn is_backend(&self) -> bool {
@@ -68,7 +106,7 @@ impl OverrideTarget {
 }
 
 /// The property that an operator override changes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub enum OverrideKind {
     /// The state of a backend or node.
     State,
@@ -76,6 +114,8 @@ pub enum OverrideKind {
     Weight,
     /// The holder of a VIP.
     Holder,
+    /// Whether a client is refused.
+    Blocked,
 }
 
 /// The value that an operator override sets.
@@ -87,6 +127,8 @@ pub enum OverrideValue {
     Weight(Option<u16>),
     /// The node that holds the VIP whenever it can. `None` restores the normal election.
     Holder(Option<MemberId>),
+    /// Whether a client is refused.
+    Blocked(bool),
 }
 
 impl OverrideValue {
@@ -95,16 +137,20 @@ impl OverrideValue {
     pub const fn is_default(self) -> bool {
         matches!(
             self,
-            Self::State(AdminState::Ready) | Self::Weight(None) | Self::Holder(None)
+            Self::State(AdminState::Ready)
+                | Self::Weight(None)
+                | Self::Holder(None)
+                | Self::Blocked(false)
         )
     }
 
-    /// The property that this value overrides: state, weight or holder.
+    /// The property that this value overrides.
     pub const fn kind(self) -> OverrideKind {
         match self {
             Self::State(_) => OverrideKind::State,
             Self::Weight(_) => OverrideKind::Weight,
             Self::Holder(_) => OverrideKind::Holder,
+            Self::Blocked(_) => OverrideKind::Blocked,
         }
     }
 }
@@ -160,7 +206,7 @@ pub struct OverrideStamp {
 /// A setting that an operator has made at run time, such as a drain, a weight or the move of a VIP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Override {
-    /// The state, weight or holder that the operator has set.
+    /// What the operator has set.
     pub value: OverrideValue,
     /// When and where the override was made.
     pub stamp: OverrideStamp,
@@ -180,6 +226,9 @@ pub struct Override {
     /// The operator's `--reason`. Empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
+    /// For the drain or maintenance of a backend: the time after which its connections are closed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub close_after: Option<Duration>,
 }
 
 impl Override {
@@ -193,6 +242,7 @@ impl Override {
             is_expiry_estimated: false,
             author: String::new(),
             reason: String::new(),
+            close_after: None,
         }
     }
 
@@ -209,6 +259,7 @@ impl Override {
             OverrideKind::State => OverrideValue::State(AdminState::Ready),
             OverrideKind::Weight => OverrideValue::Weight(None),
             OverrideKind::Holder => OverrideValue::Holder(None),
+            OverrideKind::Blocked => OverrideValue::Blocked(false),
         };
         let stamp = OverrideStamp {
             milliseconds: self.stamp.milliseconds.saturating_add(1),
@@ -226,10 +277,11 @@ impl Override {
             self.expires_at = copy.expires_at;
             self.is_expiry_estimated = false;
         }
-        // A node of version 0.7.0 passes an override on without its author and reason.
+        // A node of version 0.7.0 passes an override on without these three fields.
         let has_author = self.author.is_empty() && !copy.author.is_empty();
         if has_author {
             (self.author, self.reason) = (copy.author, copy.reason);
+            self.close_after = copy.close_after;
         }
         has_better_expiry || has_author
     }

@@ -12,7 +12,7 @@ use crate::model::Time;
 /// An override whose expiry doesn't depend on a monotonic clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortableOverride {
-    /// The backend, node or VIP.
+    /// The backend, node, VIP or client.
     pub target: OverrideTarget,
     /// The override, without `expires_at`.
     pub entry: Override,

@@ -6,6 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Bound::{Included, Unbounded};
+
+use ipnet::IpNet;
 
 use super::{
     AdminState, Override, OverrideHistory, OverrideKind, OverrideStamp, OverrideTarget,
@@ -13,19 +16,20 @@ use super::{
 };
 use crate::model::{MemberId, Time};
 
-/// How many overrides of backends can apply at a time. Those of nodes and VIPs don't count.
+/// How many overrides of backends can apply at a time, and how many blocks. Those of nodes and VIPs
+/// don't count.
 pub const MAX_OVERRIDES: usize = 1000;
-/// The bound of the table's memory. It has room for the overrides of both sides of a partition, and
-/// for the ends.
-pub const MAX_TABLE_ENTRIES: usize = 3000;
-/// This many entries of a full table are left for nodes and VIPs.
+/// The bound of the table's memory. One half is for blocks. Each half has room for the overrides of
+/// both sides of a partition, and for the ends.
+pub const MAX_TABLE_ENTRIES: usize = 6000;
+/// This many entries of a full half are left for nodes and VIPs.
 const RESERVED_ENTRIES: usize = 300;
 
 /// The state and the weight that operators have set for single addresses of a backend.
 pub type AddressOverrides = BTreeMap<SocketAddr, (AdminState, Option<u16>)>;
 
-/// All operator overrides (drains, maintenance, weights and moves of VIPs), one for each target and
-/// kind. An entry for `SERVICE/BACKEND` is always later than that for `*/BACKEND`.
+/// All operator overrides (drains, maintenance, weights, moves of VIPs and blocks), one for each
+/// target and kind. An entry for one service is always later than that for all services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Overrides {
     entries: BTreeMap<(OverrideTarget, OverrideKind), Override>,
@@ -48,19 +52,25 @@ impl Overrides {
         }
         let is_replaced =
             (self.deciding(&key.0, kind)).is_some_and(|(_, known)| known.stamp > entry.stamp);
-        let reserved = usize::from(key.0.is_backend()) * RESERVED_ENTRIES;
-        let is_full =
-            self.entries.len() + reserved >= MAX_TABLE_ENTRIES && !self.entries.contains_key(&key);
+        let is_full = !self.entries.contains_key(&key) && self.is_full_for(&key.0);
         if is_replaced || is_full || self.history.has_evicted(entry.stamp) {
             return false;
         }
-        if matches!(key.0, OverrideTarget::Everywhere { .. }) {
+        if key.0.is_for_all_services() {
             self.entries.retain(|(other, other_kind), earlier| {
                 !(key.0.includes(other) && *other_kind == kind && earlier.stamp < entry.stamp)
             });
         }
         self.entries.insert(key, entry);
         true
+    }
+
+    fn is_full_for(&self, target: &OverrideTarget) -> bool {
+        let room = MAX_TABLE_ENTRIES / 2 - usize::from(target.is_backend()) * RESERVED_ENTRIES;
+        let same_half = self
+            .iter()
+            .filter(|(other, _)| other.is_client() == target.is_client());
+        self.entries.len() >= room && same_half.count() >= room
     }
 
     /// Takes over the `history` of another node's table, and removes the overrides whose ends that
@@ -131,7 +141,7 @@ impl Overrides {
         now: Time,
     ) -> bool {
         let in_force = |key: &(OverrideTarget, OverrideKind)| {
-            key.0.is_backend()
+            (key.0.is_backend(), key.0.is_client()) == (target.is_backend(), target.is_client())
                 && self
                     .entries
                     .get(key)
@@ -142,7 +152,8 @@ impl Overrides {
         };
         let added = values.iter().filter(is_added).count();
         let counted = self.entries.keys().filter(|key| in_force(key));
-        !target.is_backend() || added == 0 || counted.count() + added <= MAX_OVERRIDES
+        let is_limited = target.is_backend() || target.is_client();
+        !is_limited || added == 0 || counted.count() + added <= MAX_OVERRIDES
     }
 
     /// An override without an end that a new one for `target` would replace, at least in one service.
@@ -175,14 +186,53 @@ impl Overrides {
             .map(|((target, _), entry)| (target, entry))
     }
 
-    /// The entries of single services that replace the one for `*/BACKEND` there.
+    /// The entries of single services that replace the one for all services there.
     pub fn exceptions<'a>(
         &'a self,
         target: &'a OverrideTarget,
         kind: OverrideKind,
     ) -> impl Iterator<Item = (&'a OverrideTarget, &'a Override)> {
-        self.iter()
+        // The entries of a network follow each other, and there can be a thousand networks.
+        let (first, are_adjacent) = match target {
+            OverrideTarget::Client { .. } => (Included((target.clone(), kind)), true),
+            _ => (Unbounded, false),
+        };
+        let entries = self.entries.range((first, Unbounded));
+        entries
+            .map(|((other, _), entry)| (other, entry))
+            .take_while(move |(other, _)| {
+                !are_adjacent || *other == target || target.includes(other)
+            })
             .filter(move |(other, entry)| target.includes(other) && entry.value.kind() == kind)
+    }
+
+    /// The blocks in force for any of the clients from `network`: in `service`, or with `None` in any.
+    pub fn blocks_overlapping<'a>(
+        &'a self,
+        network: IpNet,
+        service: Option<&'a str>,
+        now: Time,
+    ) -> impl Iterator<Item = &'a OverrideTarget> {
+        let overlapping = self.iter().filter(move |(target, entry)| {
+            let OverrideTarget::Client {
+                network: blocked, ..
+            } = target
+            else {
+                return false;
+            };
+            let decides_in = |service: &str| {
+                let own = OverrideTarget::Client {
+                    network: *blocked,
+                    service: Some(service.into()),
+                };
+                let deciding = self.deciding(&own, OverrideKind::Blocked);
+                deciding.is_some_and(|(deciding, _)| deciding == *target)
+            };
+            entry.is_in_force(now)
+                && (blocked.contains(&network) || network.contains(blocked))
+                && service.is_none_or(decides_in)
+        });
+        overlapping.map(|(target, _)| target)
     }
 
     fn value_in_force(
@@ -242,7 +292,7 @@ impl Overrides {
             match entry.value {
                 OverrideValue::State(value) => *state = value,
                 OverrideValue::Weight(value) => *weight = value,
-                OverrideValue::Holder(_) => {}
+                OverrideValue::Holder(_) | OverrideValue::Blocked(_) => {}
             }
         }
         overrides

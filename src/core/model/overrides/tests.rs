@@ -150,10 +150,42 @@ fn the_limit_refuses_only_further_overrides_of_backends_and_never_half_a_command
 #[test]
 fn a_table_that_peers_have_filled_still_takes_the_drain_of_a_node_and_the_end_of_an_override() {
     let mut overrides = drains(2 * MAX_TABLE_ENTRIES);
-    assert!(overrides.iter().count() < MAX_TABLE_ENTRIES);
+    assert!(overrides.iter().count() < MAX_TABLE_ENTRIES / 2);
     let node = OverrideTarget::Node { node: "ha1".into() };
     assert!(overrides.insert_if_newer(node, set_state(Drain, 9000, 1)));
     assert!(overrides.insert_if_newer(backend("b0"), set_state(Ready, 9001, 1)));
+}
+
+fn client(number: usize) -> OverrideTarget {
+    OverrideTarget::Client {
+        network: std::net::IpAddr::from((number as u32).to_be_bytes()).into(),
+        service: None,
+    }
+}
+
+#[test]
+fn blocks_and_the_overrides_of_backends_each_have_their_own_limit_and_room() {
+    let (block, drain) = (OverrideValue::Blocked(true), OverrideValue::State(Drain));
+    let add_blocks = |overrides: &mut Overrides, numbers: std::ops::Range<usize>| {
+        for number in numbers {
+            let entry = Override {
+                value: block,
+                ..set_state(Drain, number as u64 + 1, 2)
+            };
+            overrides.insert_if_newer(client(number), entry);
+        }
+    };
+    let mut overrides = drains(MAX_TABLE_ENTRIES);
+    add_blocks(&mut overrides, 0..MAX_OVERRIDES - 1);
+    assert!(overrides.has_room_for(&client(9999), &[block], NOW));
+    add_blocks(&mut overrides, MAX_OVERRIDES - 1..MAX_OVERRIDES);
+    assert!(!overrides.has_room_for(&client(9999), &[block], NOW));
+
+    let mut overrides = Overrides::default();
+    add_blocks(&mut overrides, 0..MAX_TABLE_ENTRIES / 2 + 1);
+    assert_eq!(overrides.iter().count(), MAX_TABLE_ENTRIES / 2);
+    assert!(overrides.has_room_for(&web1(), &[drain], NOW));
+    assert!(overrides.insert_if_newer(web1(), set_state(Drain, 9000, 1)));
 }
 
 #[test]

@@ -16,7 +16,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use self::replica::{EventLogReplica, EventSyncPeer};
 use crate::cluster::clock_offsets::STEP;
 use crate::cluster::gossip_keys;
-use chinthe_peers::gossip::{Directory, EventSender};
+use chinthe_peers::gossip::{Directory, MessageSender};
 use chinthe_report::admin::EventLog;
 use chinthe_report::telemetry::{Record, log};
 use chinthe_wire::random;
@@ -57,7 +57,7 @@ impl Timeline {
     pub(crate) fn new(
         node: String,
         own: log::Events,
-        sender: EventSender,
+        sender: MessageSender,
         publish: impl Fn((String, String)),
     ) -> (Self, impl Future<Output = ()>) {
         let log = EventLog::default();
@@ -103,6 +103,7 @@ impl Timeline {
                 address: entry.address,
                 fingerprint: gossip_keys::parse_events_fingerprint(&entry.values)?,
                 is_live: entry.live,
+                has_version_0_7: gossip_keys::has_version_0_7(&entry.values),
             })
         });
         self.peers.send_replace(peers.collect());
@@ -128,7 +129,7 @@ impl Timeline {
 struct TimelineTask {
     replica: EventLogReplica,
     own: log::Events,
-    sender: EventSender,
+    sender: MessageSender,
     peers: watch::Receiver<Vec<EventSyncPeer>>,
     /// The wall clock and the monotonic clock when the task last woke up.
     clocks: (Timestamp, Instant),
@@ -179,6 +180,10 @@ impl TimelineTask {
         self.compensate_clock_step();
         // The clock may have been set back while the event was in the queue.
         record.at = record.at.min(Timestamp::now());
+        // Version 0.7.0 would show the address to all readers.
+        if self.peers.borrow().iter().any(|peer| peer.has_version_0_7) {
+            record.hide_client();
+        }
         self.replica.add_own_event(record);
     }
 

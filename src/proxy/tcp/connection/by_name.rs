@@ -104,6 +104,7 @@ impl Connection {
     #[inline(never)]
     pub(crate) fn accept_undecided(
         client: TcpStream,
+        sender: SocketAddr,
         listener: &Listener,
         slot: usize,
         context: &mut WorkerContext,
@@ -112,10 +113,7 @@ impl Connection {
         if context.shared.is_watched.load(Ordering::Relaxed) {
             context.note_client(service, &client);
         }
-        let needs_header = context.has_rules_for_addresses(service)
-            && client
-                .peer_addr()
-                .is_ok_and(|sender| context.needs_header(service, sender.ip()));
+        let needs_header = context.needs_header(service, sender.ip());
         let Some(mut connection) = Self::register(client, service, slot, context) else {
             context.remove_client(Places::Node);
             return None;
@@ -203,9 +201,7 @@ impl Connection {
     ) -> Outcome {
         self.service = service;
         context.sample_named_client(service, self.client.socket());
-        if context.has_rules_for_addresses(service)
-            && let Err(outcome) = self.apply_rules(context)
-        {
+        if let Err(outcome) = self.apply_rules(context) {
             return outcome;
         }
         if !context.is_paused() && context.add_client(Places::Service(service)) {

@@ -2,8 +2,9 @@
 'use strict';
 
 const REFRESH_MS = 1000;
-const TIMEOUT_MS = 4000;
-const COMMAND_TIMEOUT_MS = 40_000; // a command waits for the other nodes
+const CLIENTS_MS = 3000; // each request makes work for all nodes
+const TIMEOUT_MS = 5000;
+const COMMAND_TIMEOUT_MS = 50_000; // a command waits for the other nodes
 const PLOT_SECONDS = 120;
 const RATE_SAMPLES = 5; // the other nodes' numbers arrive in steps of about a second
 const SETTLE_SECONDS = 4; // the numbers of a node that comes or goes follow its state within this time
@@ -64,8 +65,8 @@ function filter(page) {
   root.classList.toggle('filtered', text !== '');
 }
 
-async function fetchPage(headers) {
-  const answer = await fetch('/', { headers, cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT_MS) });
+async function fetchPage(headers, path = '/') {
+  const answer = await fetch(path, { headers, cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT_MS) });
   if (!answer.ok) throw new Error(answer.statusText);
   return new DOMParser().parseFromString(await answer.text(), 'text/html');
 }
@@ -96,6 +97,24 @@ async function refresh() {
   // The page of a large cluster takes longer, so it is refreshed less often.
   timer = setTimeout(refresh, refreshAgain ? 0 : Math.max(REFRESH_MS, 5 * (performance.now() - start)));
   refreshAgain = false;
+}
+
+let clientsTimer = 0;
+
+// Shows the clients while there is a token, and updates them unless they are folded away.
+async function refreshClients() {
+  clearTimeout(clientsTimer);
+  const section = byId('clients');
+  const fresh = token && await fetchPage({ Authorization: `Bearer ${token}` }, '/page/clients').catch(() => null);
+  if (!token) return section.replaceChildren();
+  if (fresh) {
+    const list = fresh.getElementById('client-list');
+    list.open = byId('client-list')?.open ?? true;
+    keepRowInPlace(() => (section.firstChild ? update(section.firstChild, list) : section.append(list)));
+  }
+  section.firstChild?.classList.toggle('old', !fresh);
+  clearTimeout(clientsTimer);
+  if (section.firstChild?.open !== false) clientsTimer = setTimeout(refreshClients, CLIENTS_MS);
 }
 
 function setStale(stale) {
@@ -149,7 +168,7 @@ function drawPlots() {
   }
 }
 
-// ---- Actions: drain, maint, ready, move ----
+// ---- Actions: drain, maint, ready, move, block, unblock ----
 
 let token = '';     // stored only here, until the page is closed
 let action = null;  // what the open dialog asks about
@@ -157,6 +176,8 @@ let awaited = null; // the action whose VIPs have not moved yet
 let resultTimer = 0;
 
 const EFFECTS = {
+  block: { client: 'All nodes refuse it, and reset its open connections now.' },
+  unblock: { client: 'It can connect again.' },
   drain: {
     backend: 'It gets no new connections. Open connections and health checks continue.',
     node: 'It gives up its VIPs, and another node takes them over at once.',
@@ -174,9 +195,9 @@ const EFFECTS = {
   },
 };
 
-function openDialog({ kind, name, state, nodes, moved, warning }) {
-  action = { kind, name, state };
-  byId('confirm-title').textContent = `${state} ${name}?`;
+function openDialog({ kind, name, service, state, nodes, moved, warning }) {
+  action = { kind, name, service, state };
+  byId('confirm-title').textContent = `${state} ${name}${service ? ` in ${service}` : ''}?`;
   byId('confirm-effect').textContent = EFFECTS[state][kind];
   byId('confirm-warning').textContent = warning ?? '';
   byId('confirm-warning').hidden = !warning;
@@ -193,17 +214,18 @@ function openDialog({ kind, name, state, nodes, moved, warning }) {
 
 // Ending an override has no duration.
 function showDuration() {
-  const ends = action.state === 'ready' || (action.state === 'move' && !byId('confirm-node').value);
+  const ends = ['ready', 'unblock'].includes(action.state) || (action.state === 'move' && !byId('confirm-node').value);
   byId('confirm-duration').parentElement.hidden = ends;
 }
 
-async function send({ kind, name, state }, node, duration) {
-  const request = { target: { [kind]: name } };
+async function send({ kind, name, service, state }, node, duration) {
+  const request = { target: { [kind]: kind === 'client' ? { network: name, service } : name } };
   if (state === 'move') request.holder = node || null;
+  else if (kind === 'client') request.blocked = state === 'block';
   else request.state = state;
   if (duration) request.for = duration;
   request.reason = byId('confirm-reason').value;
-  const setting = state !== 'move' ? state : node ? `holder ${node}` : 'automatic choice of the holder';
+  const setting = kind === 'client' ? `${state}ed` : state !== 'move' ? state : node ? `holder ${node}` : 'automatic choice of the holder';
   awaited = null;
   showResult(`${name}: waiting for the nodes…`, 'doubt');
   try {
@@ -215,7 +237,8 @@ async function send({ kind, name, state }, node, duration) {
     });
     const document = await answer.json();
     if (answer.status === 401) setToken('');
-    const success = `${name}: ${setting}${duration ? ` for ${duration}` : ''}.`;
+    const ended = 'ended' in document ? ` Connections ended: ${document.ended}.` : '';
+    const success = `${name}: ${setting}${duration ? ` for ${duration}` : ''}.${ended}`;
     const warnings = (document.warnings ?? []).map(({ message }) => ` Warning: ${message}.`).join('');
     const failure = `${answer.status === 504 ? 'Not confirmed' : 'Refused'}: ${document.detail}.`;
     const result = [success + warnings, warnings ? 'bad' : 'good'];
@@ -225,6 +248,7 @@ async function send({ kind, name, state }, node, duration) {
     showResult('No answer. The change may or may not have been made.', 'bad');
   }
   refresh();
+  if (kind === 'client') refreshClients();
 }
 
 // The page has a line for each override whose VIPs have not moved yet.
@@ -246,6 +270,7 @@ function showResult(text, kind) {
 function setToken(value) {
   token = value;
   root.classList.toggle('operator', token !== '');
+  refreshClients();
   (token ? byId('forget') : byId('controls').querySelector('input')).focus({ preventScroll: true });
 }
 
@@ -278,6 +303,7 @@ function start() {
     const button = target.closest('button[data-state]');
     if (button) openDialog(button.dataset);
   });
+  byId('clients').addEventListener('toggle', refreshClients, { capture: true });
   byId('confirm-node').addEventListener('change', showDuration);
   byId('confirm-no').addEventListener('click', () => byId('confirm').close());
   byId('confirm-yes').addEventListener('click', () => {

@@ -388,12 +388,12 @@ pub(crate) fn connection_limit(
         "`proxy.max_connections` and `LimitNOFILE` in the systemd unit"
     };
     let hint = format!(
-        "further clients wait; raise {limit}, or limit single clients with `max_connections_per_source`"
+        "further clients wait; `chinthe clients` shows who has the connections; raise {limit}, or limit single clients with `max_connections_per_source`"
     );
     Wording::of_node(message, &hint)
 }
 
-const RAISE_BACKEND_LIMIT: &str = "`chinthe connections` shows whose connections these are; raise the backend's `max_connections`, or add a backend";
+const RAISE_BACKEND_LIMIT: &str = "`chinthe clients` shows who has the connections; raise the backend's `max_connections`, or add a backend";
 
 fn backends_full(service: &str, full: &FullBackends) -> Wording {
     let effect = if full.is_lasting {
@@ -436,6 +436,6 @@ pub(crate) fn limit_near(
             "`{node}` uses over 80 % of its connection limit{}",
             names(" for ", service)
         ),
-        "at the limit new clients wait; raise `max_connections`",
+        "at the limit new clients wait; `chinthe clients` shows who has the connections; raise `max_connections`",
     )
 }

@@ -426,7 +426,7 @@ fn every_series_exists_from_the_start_at_zero() {
         ("chinthe_backend_disagreement", 2),
         ("chinthe_backend_connect_failures_total", 2 * 7),
         ("chinthe_backend_bytes_total", 2 * 2),
-        ("chinthe_service_connections_rejected_total", 7),
+        ("chinthe_service_connections_rejected_total", 8),
         (
             "chinthe_service_connect_duration_seconds_bucket",
             chinthe_proxy::CONNECT_DURATION_BOUNDS.len() + 1,

@@ -18,7 +18,9 @@ use chinthe_core::{
     Input, MemberId, Override, OverrideHistory, OverrideKind, OverrideStamp, OverrideTarget,
     OverrideValue, Overrides, PortableOverride, Time,
 };
-use chinthe_report::admin::{MAX_REASON, parse_backend, parse_node, parse_vip, target_text};
+use chinthe_report::admin::{
+    MAX_DURATION, MAX_REASON, parse_backend, parse_client, parse_node, parse_vip, target_text,
+};
 use chinthe_wire::text_hash;
 
 const ENTRY: &str = "ov/";
@@ -221,6 +223,9 @@ pub(crate) fn is_valid_override(target: &OverrideTarget, entry: &Override) -> bo
     let parsed = match (target, entry.value) {
         (OverrideTarget::Vip { vip }, OverrideValue::Holder(_)) => parse_vip(vip).ok(),
         (OverrideTarget::Node { node }, OverrideValue::State(_)) => parse_node(node).ok(),
+        (OverrideTarget::Client { network, service }, OverrideValue::Blocked(_)) => {
+            parse_client(&network.to_string(), service.as_deref()).ok()
+        }
         (_, OverrideValue::State(_) | OverrideValue::Weight(None | Some(..=256))) => {
             parse_backend(&target_text(target)).ok()
         }
@@ -228,6 +233,7 @@ pub(crate) fn is_valid_override(target: &OverrideTarget, entry: &Override) -> bo
     };
     parsed.as_ref() == Some(target)
         && entry.stamp.milliseconds < LATEST_STAMP
+        && entry.close_after.is_none_or(|time| time <= MAX_DURATION)
         && entry.author.len().max(entry.reason.len()) <= MAX_REASON
 }
 

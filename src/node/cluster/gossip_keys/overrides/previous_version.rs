@@ -22,7 +22,10 @@ pub(crate) fn has_version_0_7(values: &Values) -> bool {
 }
 
 pub(crate) fn is_known_to_0_7(target: &OverrideTarget) -> bool {
-    !matches!(target, OverrideTarget::Address { .. })
+    !matches!(
+        target,
+        OverrideTarget::Address { .. } | OverrideTarget::Client { .. }
+    )
 }
 
 /// The overrides in force, and then the latest ends.

@@ -185,7 +185,7 @@ fn change_service(recording: &mut Recording) {
         };
         traffic
             .rejected
-            .copy_from_slice(&[41, 42, 43, 44, 45, 46, 47, 48]);
+            .copy_from_slice(&[41, 42, 43, 44, 45, 46, 47, 48, 49]);
         traffic.connect_duration = histogram(50, 51);
         traffic.connection_duration = histogram(52, 53);
         traffic.first_byte = histogram(54, 55);
