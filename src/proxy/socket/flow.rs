@@ -120,7 +120,7 @@ impl Progress {
 }
 
 impl Flow {
-    /// Relays data until nothing more can be done now, with at most [`READS_PER_TURN`] reads.
+    /// Relays data until nothing more can be done now, within [`READS_PER_TURN`] and [`BYTES_PER_TURN`].
     ///
     /// `is_last` means that the other direction is done. The end of the stream is then sent by
     /// closing the socket.
@@ -183,7 +183,7 @@ impl Flow {
                     if !from.readable || !to.writable {
                         return progress;
                     }
-                    if reads == READS_PER_TURN {
+                    if reads == READS_PER_TURN || progress.written >= BYTES_PER_TURN {
                         progress.has_more = true;
                         return progress;
                     }
@@ -222,6 +222,12 @@ impl Flow {
             state: FlowState::Abandoned,
             ..Self::default()
         };
+    }
+
+    /// Whether a turn of the flow is likely to move megabytes.
+    #[inline]
+    pub(crate) fn is_bulk(&self) -> bool {
+        matches!(self.method, Method::Splice { small: 0 }) && self.read_ahead.has_grown()
     }
 
     /// Whether reading has ended.
@@ -421,6 +427,9 @@ const BUFFER_SIZE: usize = 64 * 1024;
 
 /// Reads of one direction before other connections get their turn.
 const READS_PER_TURN: usize = 8;
+
+/// A turn also ends after this many bytes. A small request waits for about one turn in each direction.
+const BYTES_PER_TURN: u64 = 2 << 20;
 
 /// A flow switches to splicing after this many full reads in a row.
 const FULL_READS: u8 = 2;

@@ -68,6 +68,11 @@ impl ReadAhead {
         UNLIMITED_START << self.step
     }
 
+    /// Whether the target has taken several buffers of data without a pause.
+    pub(super) fn has_grown(self) -> bool {
+        self.step > 1
+    }
+
     pub(super) fn record_read(&mut self, bytes: usize) {
         self.run = self.run.saturating_add((bytes / KIB) as u16);
     }

@@ -380,6 +380,12 @@ impl Connection {
         }
     }
 
+    /// Whether the connection's next turn is likely to take long.
+    #[inline]
+    pub(crate) fn is_bulk(&self) -> bool {
+        matches!(&self.stage, Stage::Relaying(relay) if relay.is_bulk())
+    }
+
     /// Does everything that the readiness of the sockets allows.
     pub(crate) fn advance(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         match &mut self.stage {

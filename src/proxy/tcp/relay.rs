@@ -127,6 +127,12 @@ impl Relay {
         self.last_activity
     }
 
+    /// See [`Flow::is_bulk`].
+    #[inline]
+    pub(crate) fn is_bulk(&self) -> bool {
+        self.download.is_bulk() || self.upload.is_bulk()
+    }
+
     /// Whether the backend has ended its stream, and the client has not.
     pub(crate) fn has_backend_closed_first(&self) -> bool {
         self.download.is_ending() && !self.upload.is_ending()

@@ -49,7 +49,7 @@ pub(crate) struct Worker {
     timers: Timers,
     /// `None` until the first datagram of a UDP service.
     sessions: Option<Box<Sessions>>,
-    /// Slots of connections that can continue immediately.
+    /// Slots of connections that can continue immediately. Bulk transfers run only from here.
     run_queue: VecDeque<usize>,
     /// Each one advances when the worker reads its inbox.
     scans: Vec<Scan>,
@@ -129,10 +129,14 @@ impl Worker {
                         }
                     }
                     EventSource::Connection { slot, tag } => {
-                        let connection = self.connections.get_mut(slot);
-                        if connection.is_some_and(|connection| connection.record_event(tag, event))
+                        if let Some(connection) = self.connections.get_mut(slot)
+                            && connection.record_event(tag, event)
                         {
-                            self.advance(slot);
+                            if connection.is_bulk() {
+                                self.apply(slot, Outcome::Continue);
+                            } else {
+                                self.advance(slot);
+                            }
                         }
                     }
                 }
@@ -141,12 +145,8 @@ impl Worker {
                 self.read_inbox();
                 self.admit_clients();
             }
-            // A connection that enters the queue again waits for the next loop, so it can't starve
-            // the others.
-            for _ in 0..self.run_queue.len() {
-                if let Some(slot) = self.run_queue.pop_front() {
-                    self.advance_runnable(slot);
-                }
+            if !self.run_queue.is_empty() {
+                self.advance_run_queue();
             }
             self.check_timeouts();
             if let Some(sessions) = &mut self.sessions {
@@ -339,6 +339,23 @@ impl Worker {
         }
     }
 
+    /// Gives the first connections of the queue a turn, for as long as the events of this loop have
+    /// taken. So bulk transfers and small requests share a busy worker, and a request waits for one
+    /// turn of a transfer instead of one of each.
+    #[inline(never)]
+    fn advance_run_queue(&mut self) {
+        let began = now();
+        let end = began + began.since(self.context.now).max(SHORTEST_SLICE);
+        for _ in 0..self.run_queue.len() {
+            if let Some(slot) = self.run_queue.pop_front() {
+                self.advance_runnable(slot);
+            }
+            if now() >= end {
+                break;
+            }
+        }
+    }
+
     fn advance_runnable(&mut self, slot: usize) {
         // The slot may have a new connection by now.
         if let Some(connection) = self.connections.get_mut(slot)
@@ -497,6 +514,9 @@ impl Worker {
 
 /// Long enough for three probes, because the first ones can be lost just after a network repair.
 const PROBE_TIME: Duration = Duration::from_millis(3500);
+
+/// The run queue gets at least this time in each loop, so that short turns share one `epoll_wait`.
+const SHORTEST_SLICE: Duration = Duration::from_micros(200);
 
 const EVENTS_PER_LOOP: usize = 1024;
 

@@ -127,13 +127,13 @@ struct Options {
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
     /// Only these modes: requests-64, requests-8, connections, down, up, ping, idle, udp,
-    /// udp-sessions. With `--sustained`: client-closes, backend-closes, fast-downloads, gigabit-downloads,
+    /// udp-sessions. With `--sustained`: client-closes, backend-closes, fast-downloads, many-downloads, gigabit-downloads,
     /// slow-downloads, distant-download, udp, and endurance, which runs only if it is named.
     #[arg(long = "mode", value_delimiter = ',')]
     modes: Vec<String>,
     /// Only these contenders: direct, haproxy, haproxy-tuned, nginx, tokio, chinthe,
     /// chinthe-cubic. With `--sustained`: haproxy, haproxy-tuned, nginx, nginx-reuse, chinthe,
-    /// chinthe-log, chinthe-kernel.
+    /// chinthe-log, chinthe-kernel, and chinthe-previous for the binary in `CHINTHE_PREVIOUS`.
     #[arg(long = "contender", value_delimiter = ',')]
     contenders: Vec<String>,
     /// Only with the proxy on core 0 and the load on core 1.

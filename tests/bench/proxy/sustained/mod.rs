@@ -47,16 +47,18 @@ const fn mode(name: &'static str, client: Client) -> Mode {
 
 const fn beside(name: &'static str, download: Client, count: u32) -> Mode {
     Mode {
-        requests: (Client::StaysOpen, 4, Some(200)),
+        // Each client waits for its reply. With a few of them, a stall would delay only a few requests.
+        requests: (Client::StaysOpen, 80, Some(2000)),
         downloads: (download, count),
         ..mode(name, Client::StaysOpen)
     }
 }
 
-const MODES: [Mode; 8] = [
+const MODES: [Mode; 9] = [
     mode("client-closes", Client::ClosesFirst),
     mode("backend-closes", Client::ClosesLast),
     beside("fast-downloads", Client::FastDownload, 4),
+    beside("many-downloads", Client::FastDownload, 32),
     beside("gigabit-downloads", Client::GigabitDownload, 4),
     beside("slow-downloads", Client::SlowDownload, 200),
     Mode {
@@ -90,7 +92,7 @@ const fn balancer(name: &'static str, program: Contender) -> Balancer {
     }
 }
 
-const BALANCERS: [Balancer; 7] = [
+const BALANCERS: [Balancer; 8] = [
     balancer("haproxy", Contender::Haproxy),
     Balancer {
         has_tw_reuse: true,
@@ -102,6 +104,7 @@ const BALANCERS: [Balancer; 7] = [
         ..balancer("nginx-reuse", Contender::Nginx)
     },
     balancer("chinthe", Contender::Chinthe),
+    balancer(PREVIOUS, Contender::Chinthe),
     Balancer {
         option: "log = 'connections'",
         ..balancer("chinthe-log", Contender::Chinthe)
@@ -112,6 +115,10 @@ const BALANCERS: [Balancer; 7] = [
     },
 ];
 
+/// The contender with the binary in `CHINTHE_PREVIOUS`. It runs only if `--contender` names it.
+const PREVIOUS: &str = "chinthe-previous";
+/// The link by which the nodes are started.
+const INSTALLED: &str = "/run/installed";
 const KERNEL_FORWARDING: &str = "forward = 'kernel'";
 const BACKEND_PORT: u16 = 9100;
 const NGINX_PORT: u16 = 9101;
@@ -173,11 +180,12 @@ fn plan(options: &Options) -> Vec<(Mode, Balancer)> {
         }
         for balancer in BALANCERS {
             // A smoke run has each program once, and each mode whose code no other mode covers.
-            let is_repetition = mode.downloads.0 == Client::GigabitDownload
+            let is_repetition = matches!(mode.name, "gigabit-downloads" | "many-downloads")
                 || (balancer.name != "chinthe"
                     && (mode.name != MODES[0].name || !balancer.is_plain()));
             if balancer.is_for(mode)
                 && chosen(&options.contenders, balancer.name)
+                && !(balancer.name == PREVIOUS && options.contenders.is_empty())
                 && !(options.smoke && is_repetition)
             {
                 runs.push((mode, balancer));
@@ -188,9 +196,8 @@ fn plan(options: &Options) -> Vec<(Mode, Balancer)> {
 }
 
 fn measure_all(sandbox: Sandbox, runs: &[(Mode, Balancer)], options: &Options) -> Result<()> {
-    let program = env::var("CHINTHE_PROGRAM");
     let lab = Lab::builder(sandbox)
-        .program(program.as_deref().unwrap_or(env!("CARGO_BIN_EXE_chinthe")))
+        .program(INSTALLED)
         .nodes(runs.len())
         .backends(1)
         .without_daemons()
@@ -374,6 +381,13 @@ impl Run<'_> {
             TARGET.ip(),
         );
         fs::write(self.node.config(), config)?;
+        let program = match self.balancer.name {
+            PREVIOUS => env::var("CHINTHE_PREVIOUS").context("set CHINTHE_PREVIOUS")?,
+            _ => env::var("CHINTHE_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_chinthe").into()),
+        };
+        let link = Path::new(INSTALLED).with_extension("new");
+        std::os::unix::fs::symlink(program, &link)?;
+        fs::rename(link, INSTALLED)?;
         self.node.start()?;
         Ok(None)
     }

@@ -95,9 +95,10 @@ impl Clients {
                     due += step * count;
                     let started = Instant::now();
                     let result = client.run(target, &mut open, &shared);
+                    let took = started.elapsed();
                     let mut tally = shared.tally();
                     match result {
-                        Ok(()) => tally.seen.add_exchange(started.elapsed()),
+                        Ok(()) => tally.seen.add_exchange(took),
                         Err(error) => {
                             tally.failures += 1;
                             tally.last_error = Some(error);
@@ -159,7 +160,9 @@ impl Client {
                 socket.send(KEEP_ALIVE)?;
                 socket.recv(&mut [0; 100]).map(drop)
             }
-            Self::FastDownload => download(target, 1 << 20, Duration::ZERO, shared),
+            Self::FastDownload => {
+                in_idle_time(|| download(target, 1 << 20, Duration::ZERO, shared))
+            }
             Self::GigabitDownload => {
                 download(target, GIGABIT_PIECE, Duration::from_millis(1), shared)
             }
@@ -185,6 +188,21 @@ fn ask(mut stream: &TcpStream, request: &[u8]) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Runs `work` in a thread that any other one preempts. The downloads share a core with the small
+/// requests, whose times would otherwise measure that core instead of the proxy.
+#[allow(unsafe_code)]
+fn in_idle_time(work: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
+    let run = || {
+        let parameter = libc::sched_param { sched_priority: 0 };
+        // SAFETY: the call only reads `parameter`, and changes only this thread.
+        match unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const parameter) } {
+            0 => work(),
+            _ => Err(io::Error::last_os_error()),
+        }
+    };
+    thread::scope(|scope| scope.spawn(run).join().expect("a transfer doesn't panic"))
 }
 
 /// Reads `piece` bytes per `wait` on average.
@@ -244,9 +262,13 @@ fn reply(mut stream: &TcpStream, file: &std::fs::File) -> io::Result<()> {
         match &request[..length] {
             KEEP_ALIVE => stream.write_all(REPLY)?,
             CLOSE => return stream.write_all(REPLY),
-            DOWNLOAD => loop {
-                rustix::fs::sendfile(stream, file, Some(&mut 0), 1 << 20)?;
-            },
+            DOWNLOAD => {
+                return in_idle_time(|| {
+                    loop {
+                        rustix::fs::sendfile(stream, file, Some(&mut 0), 1 << 20)?;
+                    }
+                });
+            }
             _ => return Ok(()),
         }
     }
