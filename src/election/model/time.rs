@@ -28,6 +28,7 @@ impl Time {
     }
 
     /// The time from `earlier` to this moment; zero if this moment comes first.
+    #[inline]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -36,6 +37,7 @@ impl Time {
 impl Add<Duration> for Time {
     type Output = Self;
 
+    #[inline]
     fn add(self, duration: Duration) -> Self {
         Self(
             self.0

@@ -23,6 +23,7 @@ pub(crate) struct Arrivals(VecDeque<Table>);
 #[derive(Debug)]
 struct Table {
     began_at: Time,
+    full_at: Time,
     sets: Box<[Vec<Row>; SETS]>,
 }
 
@@ -39,7 +40,7 @@ impl Arrivals {
     #[inline]
     pub(crate) fn record(&mut self, service: ServiceId, address: IpAddr, now: Time) {
         let table = match self.0.back_mut() {
-            Some(table) if now < table.began_at + PERIOD => table,
+            Some(table) if now < table.full_at => table,
             _ => self.begin_table(now),
         };
         let set = &mut table.sets[set_of(service, address)];
@@ -57,6 +58,7 @@ impl Arrivals {
         self.0.retain(|table| now < table.began_at + WINDOW);
         self.0.push_back(Table {
             began_at: now,
+            full_at: now + PERIOD,
             sets: Box::new([const { Vec::new() }; SETS]),
         });
         self.0.back_mut().expect("a table was added")

@@ -33,7 +33,12 @@ pub(crate) fn measure(sandbox: Sandbox, options: &Options) -> Result<()> {
         .namespace()
         .within(|| TcpListener::bind("0.0.0.0:9001"))?;
     socket2::SockRef::from(&listener).listen(4096)?;
-    std::thread::spawn(move || listener.incoming().collect::<Vec<_>>());
+    let (sender, accepted) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        listener
+            .incoming()
+            .try_for_each(|stream| sender.send(stream))
+    });
     let client =
         |number: usize| Ipv4Addr::from_bits(FIRST_CLIENT.to_bits() + (number % CLIENTS) as u32);
     for number in 0..CLIENTS {
@@ -102,6 +107,8 @@ pub(crate) fn measure(sandbox: Sandbox, options: &Options) -> Result<()> {
                 .ends_with(&format!("ended: {connections}\n"))
         );
         run(asked, "unblock 192.168.56.128/25")?;
+        // This closes the backend's sockets.
+        accepted.try_iter().for_each(drop);
     }
     Ok(())
 }
