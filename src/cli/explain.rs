@@ -5,12 +5,12 @@ use super::arguments::ExplainArguments;
 use crate::output::Screen;
 use crate::output::print_report;
 use chinthe_config::{ErrorReport, Failure};
-use chinthe_report::admin::fetch_status;
+use chinthe_report::admin::fetch_status_of;
 use chinthe_report::status::{Status, Vip, explanation};
 
 pub(super) fn run(arguments: &ExplainArguments) -> Result<(), ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
-    let (_, status) = fetch_status(&target)?;
+    let status = fetch_status_of(&target, "")?;
     let Some(name) = &arguments.vip else {
         if status.vips.is_empty() {
             return print_report(&format!("`{}` has no VIP\n", status.node));

@@ -39,7 +39,7 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
     let target = admin_target::target_with_token(&arguments.state.common.node)?;
     // A node's mark ends when it gets the VIP, so only the status from before the drain shows it.
     let before = match arguments.state.node {
-        Some(_) => admin::fetch_status(&target).ok(),
+        Some(_) => admin::fetch_status_of(&target, "").ok(),
         None => None,
     };
     let name = complete_address(arguments.state.backend.as_deref(), &target)?;
@@ -58,18 +58,18 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
     set_state(state, close_after, name, &arguments.state)?;
     let say = text_output(&arguments.state.common);
     let Some(node) = &arguments.state.node else {
-        let (_, status) = admin::fetch_status(&target)?;
+        let status = admin::fetch_status_of(&target, name)?;
         warn_of_last_backend(&status, name);
         if arguments.wait {
             wait_until_unused(&target, name, say)?;
         }
         return Ok(());
     };
-    if let Some((_, status)) = before {
+    if let Some(status) = before {
         warn_of_marked_spares(&status, node);
     }
     report_connections(&target, node, arguments.wait, say)?;
-    let (_, status) = admin::fetch_status(&target)?;
+    let status = admin::fetch_status_of(&target, name)?;
     let missing = status
         .vips
         .iter()
@@ -121,8 +121,8 @@ fn wait_until_unused(target: &AdminServer, name: &str, say: TextOutput) -> Resul
     let mut counted_nodes = BTreeSet::new();
     loop {
         std::thread::park_timeout(POLL_INTERVAL);
-        let status = match admin::fetch_status(target) {
-            Ok((_, status)) => status,
+        let status = match admin::fetch_status_of(target, name) {
+            Ok(status) => status,
             Err(error) if answered_at.elapsed() >= ANSWER_TIMEOUT => return Err(error.into()),
             // A node can be without an answer for a moment, for example during an upgrade.
             Err(_) => continue,
@@ -221,7 +221,7 @@ pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
     if arguments.state.backend.is_none() {
         return set_state(AdminState::Ready, None, name, &arguments.state);
     }
-    let (_, before) = admin::fetch_status(&target)?;
+    let before = admin::fetch_status_of(&target, name)?;
     let was_out = named_backends(&before, name).all(|backend| backend.admin != AdminState::Ready);
     set_state(AdminState::Ready, None, name, &arguments.state)?;
     named_backends(&before, name).for_each(warn_of_addresses_out_of_service);
@@ -231,7 +231,7 @@ pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
     let began = Instant::now();
     let mut address_up_since = None;
     loop {
-        let (_, status) = admin::fetch_status(&target)?;
+        let status = admin::fetch_status_of(&target, name)?;
         let is_done = match parse_backend(name) {
             Ok(OverrideTarget::Address { .. }) => {
                 has_address_stayed_up(&status, name, &mut address_up_since)
@@ -404,7 +404,7 @@ fn set(
     let node = admin_target::target_with_token(&arguments.node)?;
     let before = goal
         .is_some()
-        .then(|| admin::fetch_status(&node))
+        .then(|| admin::fetch_status_of(&node, ""))
         .transpose()?;
     let reply = admin::set_override(&node, &request)?;
     if arguments.json {
@@ -420,7 +420,7 @@ fn set(
     for warning in &reply.warnings {
         print_error(&warning_text(warning));
     }
-    let Some((goal, (_, before))) = goal.zip(before) else {
+    let Some((goal, before)) = goal.zip(before) else {
         return Ok(());
     };
     if let Goal::Moved { vip, node } = &goal {

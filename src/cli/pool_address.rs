@@ -53,7 +53,7 @@ pub(super) fn complete_address(
     let (Ok(ip), false) = (ip.parse::<IpAddr>(), name.starts_with('*')) else {
         return Ok(name.to_owned());
     };
-    let (_, status) = admin::fetch_status(server)?;
+    let status = admin::fetch_status_of(server, name)?;
     let message = match named_addresses(&status, name).collect::<Vec<_>>()[..] {
         [(_, only)] => return Ok(format!("{backend}/{}", only.address)),
         [] => format!("`{backend}` has no address {ip}"),

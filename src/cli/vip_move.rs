@@ -36,7 +36,7 @@ pub(super) fn await_goal(
     let began = Instant::now();
     loop {
         // A node can be without an answer for a moment, for example during an upgrade.
-        let status = admin::fetch_status(target).map(|(_, status)| status);
+        let status = admin::fetch_status_of(target, "");
         let delay = match &status {
             Ok(status) => goal.delay(before, status),
             Err(error) => Some(Delay {
@@ -108,7 +108,7 @@ fn find_unreachable_holder(target: &AdminServer, before: &Status) -> Option<Dela
     };
     let began = Instant::now();
     loop {
-        let (_, status) = admin::fetch_status(target).ok()?;
+        let status = admin::fetch_status_of(target, "").ok()?;
         let mut pairs = before
             .vips
             .iter()
@@ -142,8 +142,8 @@ pub(super) fn report_connections(
     let mut answered_at = began;
     let mut printed = None;
     loop {
-        match admin::fetch_status(target) {
-            Ok((_, status)) => {
+        match admin::fetch_status_of(target, "") {
+            Ok(status) => {
                 answered_at = Instant::now();
                 let roles: Vec<&Candidate> = status
                     .vips

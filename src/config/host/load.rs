@@ -96,6 +96,8 @@ mod tests {
             format!("[cluster]\nnmae = 'a'\n{admin}"),
             format!("[cluster]\nname = a b\n{admin}[[service]]\nlisten = ['80"),
             format!("{admin}listen = 'nowhere'\ncertificate_file = 5"),
+            format!("[[vip]]\nsocket = 'a'\n  {admin}[log]\nsocket = 'b'"),
+            "admin.socket = '/run/other.sock'\n[cluster]".into(),
         ] {
             assert_eq!(socket_in(text), Some("/run/other.sock".into()));
         }

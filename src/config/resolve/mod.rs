@@ -57,6 +57,15 @@ pub fn parse(text: &str, file: &str) -> Result<(Config, Vec<Lint>), Problems> {
 
 /// Reads only `[admin]`, also from a file with mistakes: the daemon may run with an earlier one.
 pub(crate) fn parse_admin(text: &str) -> Option<Admin> {
+    // Parsing 10,000 backends would take ten times as long as the rest of a command.
+    let mut is_needed = true;
+    let needed = text.split_inclusive('\n').filter(|line| {
+        if line.trim_start().starts_with('[') {
+            is_needed = line.contains("admin");
+        }
+        is_needed
+    });
+    let text = &needed.collect::<String>();
     (!has_too_many_tokens(text))
         .then(|| admin::admin(&file::read_table(text, "admin"), &mut Findings::new(text)))
 }

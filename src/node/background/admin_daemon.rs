@@ -21,9 +21,9 @@ use chinthe_report::admin::{
     AdoptRequest, AdoptResult, Daemon, EventLog, Listed, OverrideList, OverrideRequest,
     OverrideResult, OverrideSetting, ReloadResult, ReloadScope, RequestCounts,
 };
-use chinthe_report::observe::list_overrides;
+use chinthe_report::observe::{list_overrides, member_statuses};
 use chinthe_report::status::Snapshot;
-use chinthe_report::status::{ClientFilter, ClientList, ConnectionList, Status, Summary};
+use chinthe_report::status::{ClientFilter, ClientList, ConnectionList, Member, Status, Summary};
 use chinthe_report::telemetry::{
     DaemonCounters, Event, MetricsFormat, TAKEOVER_EVENTS, Tracing, log,
 };
@@ -56,8 +56,20 @@ impl Daemon for AdminDaemon {
     fn status(&self) -> Status {
         self.observer
             .latest_snapshot()
-            .map(|latest| self.observer.build_status(&latest))
+            .map(|latest| self.observer.build_status(&latest, None))
             .unwrap_or_default()
+    }
+
+    fn status_of_backend(&self, name: &str) -> Status {
+        self.observer
+            .latest_snapshot()
+            .map(|latest| self.observer.build_status(&latest, Some(name)))
+            .unwrap_or_default()
+    }
+
+    fn members(&self) -> Vec<Member> {
+        let latest = self.observer.latest_snapshot();
+        latest.map_or_else(Vec::new, |latest| member_statuses(&latest.snapshot))
     }
 
     fn summary(&self) -> Summary {
@@ -96,7 +108,7 @@ impl Daemon for AdminDaemon {
         };
         latest
             .metrics
-            .render(format, &self.observer.build_status(&latest), &daemon)
+            .render(format, &self.observer.build_status(&latest, None), &daemon)
     }
 
     fn connections(&self, filter: ClientFilter) -> oneshot::Receiver<Listed<ConnectionList>> {

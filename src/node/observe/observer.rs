@@ -75,10 +75,10 @@ impl StatusObserver {
             .unwrap_or_default()
     }
 
-    pub(crate) fn build_status(&self, published: &Published) -> Status {
+    pub(crate) fn build_status(&self, published: &Published, backend: Option<&str>) -> Status {
         let counters = self.proxy_counters();
         let own = self.update_own_problems(&published.snapshot, &counters);
-        status_of(published, &counters, &own, clock::now())
+        status_of(published, &counters, &own, backend, clock::now())
     }
 
     pub(crate) fn build_summary(&self, snapshot: &Snapshot) -> Summary {
@@ -145,6 +145,7 @@ impl StatusObserver {
                         &latest,
                         &counters,
                         &own,
+                        None,
                         snapshot.now,
                     ));
                 }
@@ -170,12 +171,18 @@ impl StatusObserver {
     }
 }
 
-fn status_of(published: &Published, counters: &Counters, own: &[Problem], now: Time) -> Status {
+fn status_of(
+    published: &Published,
+    counters: &Counters,
+    own: &[Problem],
+    backend: Option<&str>,
+    now: Time,
+) -> Status {
     let Published {
         snapshot, gossip, ..
     } = published;
     let others = connections::of_running_members(gossip, &snapshot.core.cluster);
-    observe::build_status(snapshot, counters, &others, own, now)
+    observe::build_status(snapshot, counters, &others, own, backend, now)
 }
 
 /// The message text of each logged problem, by the problem's kind and subject (such as a VIP or a

@@ -337,6 +337,7 @@ impl Pair {
             &self.counters,
             &BTreeMap::new(),
             &self.found(),
+            None,
             self.own.now,
         )
         .verdict()
@@ -573,6 +574,31 @@ fn a_backend_that_fails_its_check_is_a_note_only_with_another_role_while_another
 }
 
 #[test]
+fn the_status_of_one_backend_has_another_one_only_if_that_is_usable() {
+    let mut pair = Pair::new();
+    let names = |pair: &Pair, name| {
+        let status = build_status(
+            &pair.own,
+            &pair.counters,
+            &BTreeMap::new(),
+            &[],
+            Some(name),
+            pair.own.now,
+        );
+        let backends = status.services[0].backends.iter();
+        backends
+            .map(|backend| backend.name.clone())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(names(&pair, "web2"), ["web1", "web2"]);
+    assert_eq!(names(&pair, ""), [""; 0]);
+    for _ in 0..3 {
+        pair.check(1, Some(&CheckFailure::Refused));
+    }
+    assert_eq!(names(&pair, "web2"), ["web2"]);
+}
+
+#[test]
 fn a_reply_that_fails_a_check_for_one_node_shows_another_role() {
     let check = "check = { type = 'http', passes_on = 'one' }\npath_check";
     for (failure, has_other_role) in [
@@ -586,6 +612,7 @@ fn a_reply_that_fails_a_check_for_one_node_shows_another_role() {
             &pair.counters,
             &BTreeMap::new(),
             &[],
+            None,
             pair.own.now,
         );
         assert_eq!(
@@ -879,6 +906,7 @@ fn a_client_reads_the_whole_status_from_the_json() {
         &counters,
         &BTreeMap::new(),
         &pair.found(),
+        None,
         pair.own.now,
     );
     let json = serde_json::to_string(&status).expect("JSON has all types");
@@ -1089,6 +1117,7 @@ fn a_port_is_closed_only_if_all_nodes_that_check_it_say_so() {
         &pair.counters,
         &BTreeMap::new(),
         &[],
+        None,
         pair.own.now,
     );
     status.vips[0].path_checks =
@@ -1142,6 +1171,7 @@ fn each_member_is_shown_with_its_own_facts() {
         &pair.counters,
         &BTreeMap::new(),
         &[],
+        None,
         pair.own.now,
     );
     let own = status::Member {

@@ -209,6 +209,16 @@ pub fn fetch_status(target: &AdminServer) -> Result<(String, Status), ClientErro
     Ok((json, status))
 }
 
+/// Gets the status with only the backends that `SERVICE/BACKEND` or `SERVICE/BACKEND/ADDRESS` may name,
+/// and a usable one beside each. An empty `name` has none. Blocks for up to 5 s.
+pub fn fetch_status_of(target: &AdminServer, name: &str) -> Result<Status, ClientError> {
+    let backend = encode(name.split('/').nth(1).unwrap_or_default());
+    parse(
+        target,
+        &get(target, &format!("/api/v1/status?backend={backend}"))?,
+    )
+}
+
 /// Gets the state with which the trial of a file compares it. Blocks for up to 5 s.
 pub fn fetch_baseline<T: DeserializeOwned>(target: &AdminServer) -> Result<T, ClientError> {
     let json = get(target, "/api/v1/baseline")?;

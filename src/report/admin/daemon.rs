@@ -10,7 +10,7 @@ use super::access::Token;
 use super::events::EventLog;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideReply, OverrideRequest};
-use crate::status::{ClientFilter, ClientList, ConnectionList, Status, Summary};
+use crate::status::{ClientFilter, ClientList, ConnectionList, Member, Status, Summary};
 use crate::telemetry::MetricsFormat;
 use chinthe_config::{Access, ErrorReport};
 
@@ -25,8 +25,16 @@ pub trait Daemon {
     }
     /// The cluster as this node sees it.
     fn status(&self) -> Status;
-    /// The part of the status that the health endpoints need. A real daemon builds it in less time
-    /// than the whole status.
+    /// The status with only the backends of this name, and a usable one beside each. Like the next two
+    /// methods, it takes a real daemon less time.
+    fn status_of_backend(&self, _name: &str) -> Status {
+        self.status()
+    }
+    /// The nodes in the status.
+    fn members(&self) -> Vec<Member> {
+        self.status().members
+    }
+    /// The part of the status that the health endpoints need.
     fn summary(&self) -> Summary {
         self.status().into()
     }

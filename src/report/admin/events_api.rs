@@ -30,12 +30,13 @@ pub(super) fn list(query: &str, reader: Reader, context: &Context) -> Reply {
     let Ok(after) = after_parameter(query) else {
         return invalid_id();
     };
-    let status = context.daemon.status();
+    let members = context.daemon.members();
+    let own = members.iter().find(|member| member.own);
     let mut events = context.events.after(after);
     events.sort_by_key(|(_, record)| record.at);
     json(&EventList {
-        nodes: context.events.nodes(&status.members),
-        node: status.node,
+        nodes: context.events.nodes(&members),
+        node: own.map(|own| own.name.clone()).unwrap_or_default(),
         dropped: context.daemon.dropped_events(),
         events: events
             .into_iter()

@@ -164,6 +164,7 @@ async fn answer_path(
             }
             _ => operator_api::baseline(&*context.daemon).await,
         },
+        (&Method::GET | &Method::HEAD, EVENTS) => read(path, &request, client, context),
         (&Method::GET | &Method::HEAD, _) => {
             // If the control loop doesn't reply in time, the last snapshot is shown, with its age.
             let _ = tokio::time::timeout(REFRESH_TIMEOUT, context.daemon.refresh()).await;
@@ -254,7 +255,10 @@ fn read(path: &str, request: &Request<Incoming>, client: &Client, context: &Cont
         "/readyz" => monitoring_api::readyz(query, context),
         "/active" => monitoring_api::active(query, context),
         "/metrics" => monitoring_api::metrics(request.headers(), context),
-        "/api/v1/status" => json(&reader.status(context.daemon.status())),
+        "/api/v1/status" => json(&reader.status(match parameter(query, "backend") {
+            Some(name) => context.daemon.status_of_backend(&name),
+            None => context.daemon.status(),
+        })),
         "/api/v1/prometheus/targets" => monitoring_api::scrape_targets(context),
         // A reply to `HEAD` has no body, so it needs no subscription.
         EVENTS if request.method() == Method::GET && events_api::wants_stream(request) => {

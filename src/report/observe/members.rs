@@ -7,7 +7,8 @@ use crate::telemetry;
 use chinthe_config as config;
 use chinthe_core::{MemberId, MemberState, NodeRecord};
 
-pub(super) fn member_statuses(snapshot: &Snapshot) -> Vec<status::Member> {
+/// This node and the others, in the order of their names.
+pub fn member_statuses(snapshot: &Snapshot) -> Vec<status::Member> {
     let core = &snapshot.core;
     let identity = &snapshot.node.identity;
     let now = snapshot.now;

@@ -17,12 +17,12 @@ mod vips;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub use self::members::member_statuses;
 pub use self::outages::add_outages_to_status;
 pub use self::overrides::{list_overrides, override_entry, overrides_of_target};
 pub use self::problem_watch::ProblemWatch;
 pub use self::services::{ConnectionCounts, address_count_id};
 
-use self::members::member_statuses;
 use self::overrides::override_statuses;
 use self::problem_watch::merge_cluster_problems;
 use self::services::service_statuses;
@@ -39,12 +39,14 @@ use chinthe_proxy::Counters;
 const MAX_AGE: Duration = Duration::from_millis(1800);
 
 /// Builds the status from a snapshot, the proxy's `counters`, the connection counts that the other
-/// nodes have `published`, and the problems that this node has found (`own`).
+/// nodes have `published`, and the problems that this node has found (`own`). With
+/// `backend`, it has only the backends of that name, and a usable one beside each.
 pub fn build_status(
     snapshot: &Snapshot,
     counters: &Counters,
     published: &BTreeMap<&str, ConnectionCounts>,
     own: &[Problem],
+    backend: Option<&str>,
     now: Time,
 ) -> Status {
     let config = &snapshot.node.config;
@@ -83,6 +85,7 @@ pub fn build_status(
             counters,
             own,
             &sum_connection_counts(published.values()),
+            backend,
         ),
         vips: snapshot.observed_vips().filter_map(with_spare).collect(),
         checks: config

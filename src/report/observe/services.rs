@@ -21,10 +21,11 @@ pub(super) fn service_statuses(
     counters: &Counters,
     own: &[Problem],
     others: &ConnectionCounts,
+    backend: Option<&str>,
 ) -> Vec<status::Service> {
     let own: BTreeSet<_> = own.iter().collect();
     let enabled = snapshot.observed_services().map(|(service, observed)| {
-        service_status(snapshot, service, observed, counters, others, &own)
+        service_status(snapshot, service, observed, counters, others, &own, backend)
     });
     let disabled = snapshot
         .node
@@ -46,11 +47,17 @@ fn service_status(
     counters: &Counters,
     others: &ConnectionCounts,
     own: &BTreeSet<&Problem>,
+    name: Option<&str>,
 ) -> status::Service {
-    let backends = service
-        .backends
-        .iter()
-        .zip(&observed.backends)
+    let all = || service.backends.iter().zip(&observed.backends);
+    let is_named = |backend: &config::Backend| name.is_none_or(|name| backend.name == name);
+    // It shows whether the named one is the last usable backend.
+    let spare = all()
+        .find(|(configured, backend)| backend.is_usable && !is_named(configured))
+        .filter(|_| service.backends.iter().any(is_named))
+        .map(|(configured, _)| configured.id);
+    let backends = all()
+        .filter(|(configured, _)| is_named(configured) || Some(configured.id) == spare)
         .map(|(configured, backend)| {
             backend_status(
                 snapshot,
