@@ -20,7 +20,7 @@ fn network(host: Ipv4Addr) -> IpNet {
 }
 
 /// Blocks exactly these hosts. Returns how many connections the block of the first one has ended.
-fn block(service: &Service, hosts: &[Ipv4Addr]) -> u64 {
+pub(super) fn block(service: &Service, hosts: &[Ipv4Addr]) -> u64 {
     let block = |host: &Ipv4Addr| Block {
         network: network(*host),
         service: None,
@@ -261,4 +261,32 @@ fn each_step_closes_a_part_of_the_connections_of_one_backend() {
             .count(),
         60
     );
+}
+
+#[test]
+fn the_unfinished_request_of_a_blocked_client_does_not_count_against_its_backend() {
+    let (backend, accepted) = Backend::manual();
+    let service = Service::start(&[(backend.address, 1)]);
+    let mut client = service.connect();
+    client.write_all(b"GET").unwrap();
+    let mut server = accepted.recv_timeout(LONG).unwrap();
+    server.read_exact(&mut [0; 3]).unwrap();
+    assert_eq!(block(&service, &[FIRST]), 1);
+    assert_eq!(service.backend_counters(0).unanswered, 0);
+}
+
+#[test]
+fn a_client_without_a_backend_has_one_line_in_the_log() {
+    let service = Setup {
+        logged: Some(logged_service()),
+        ..Setup::default()
+    }
+    .start(&[]);
+    assert!(is_refused(FIRST, &service));
+    service.wait_until_idle();
+    assert_eq!(
+        refusals(&service),
+        [(FIRST.into(), 1, Rejection::NoBackend)]
+    );
+    assert_eq!(service.log.try_iter().count(), 1);
 }

@@ -46,6 +46,16 @@ fn upgrade(old: Service, setup: &Setup, pool: &Pool) -> Service {
 
 /// Without a `pool`, the new proxy lacks the service.
 fn upgrade_to(old: Service, setup: &Setup, pool: Option<&Pool>) -> Service {
+    upgrade_after(old, setup, pool, |_| {})
+}
+
+/// Calls `prepare` before the new proxy gets the connections.
+fn upgrade_after(
+    old: Service,
+    setup: &Setup,
+    pool: Option<&Pool>,
+    prepare: fn(&Service),
+) -> Service {
     let plan = pool.map_or_else(Plan::default, |pool| setup.plan(&pool.targets));
     let no_listeners = || (0..setup.workers).map(|_| Vec::new()).collect::<Vec<_>>();
     let new = setup.start_proxy(plan.clone(), no_listeners(), old.address);
@@ -57,6 +67,7 @@ fn upgrade_to(old: Service, setup: &Setup, pool: Option<&Pool>) -> Service {
     let closed = Vec::new();
     new.proxy.pause();
     new.proxy.replan(plan, pools, Listeners { opened, closed });
+    prepare(&new);
     let (sender, receiver) = UnixStream::pair().unwrap();
     let proxy = &old.proxy;
     thread::scope(|scope| {
@@ -75,6 +86,20 @@ fn pattern() -> Vec<u8> {
     (0..65_521_u32)
         .map(|at| (at * 7 + at / 251) as u8)
         .collect()
+}
+
+#[test]
+fn a_block_ends_a_connection_that_arrives_after_it() {
+    let echo = Backend::echo();
+    let old = Service::start(&[(echo.address, 1)]);
+    let mut client = old.connect();
+    exchange_byte(&mut client);
+    let block = |new: &Service| _ = super::clients::block(new, &[Ipv4Addr::LOCALHOST]);
+    let _new = upgrade_after(old, &Setup::default(), Some(&pool_of(echo.address)), block);
+    assert_eq!(
+        client.read(&mut [0]).unwrap_err().kind(),
+        ErrorKind::ConnectionReset
+    );
 }
 
 #[test]

@@ -274,6 +274,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_few_of_the_latest_events_are_about_blocks() {
+        let log = EventLog::default();
+        let names = std::iter::once("vip.moved").chain(["client.blocked"; 20]);
+        for (sequence, name) in (1..).zip(names) {
+            let mut record = Record::message("", Map::new());
+            record.text = crate::telemetry::record::Text::Event(name.into());
+            record.set_origin("ha1", 1, sequence);
+            log.push(record);
+        }
+        let latest = log
+            .latest(10)
+            .1
+            .into_iter()
+            .map(|record| record.position().unwrap().1);
+        assert_eq!(latest.collect::<Vec<_>>(), [1, 17, 18, 19, 20, 21]);
+    }
+
+    #[test]
     fn the_number_of_subscribers_is_limited_until_one_leaves() {
         let log = EventLog::default();
         let subscribers = Arc::new(Semaphore::new(MAX_SUBSCRIBERS));
