@@ -1,5 +1,7 @@
 //! `chinthe connections` and `chinthe clients`: the clients of all nodes.
 
+use std::net::IpAddr;
+
 use super::admin_target;
 use super::arguments::{ClientsArguments, ConnectionsArguments};
 use crate::output::{Screen, print};
@@ -45,6 +47,16 @@ pub(super) fn clients(arguments: &ClientsArguments) -> Result<(), ErrorReport> {
 }
 
 fn filter(arguments: &ClientsArguments) -> Result<ClientFilter, Failure> {
+    if let Some(address) = arguments
+        .service
+        .as_ref()
+        .filter(|name| name.parse::<IpAddr>().is_ok())
+    {
+        return Err(Failure::new(
+            format!("`{address}` is not the name of a service"),
+            format!("use `--client {address}`"),
+        ));
+    }
     Ok(ClientFilter {
         service: arguments.service.clone(),
         client: arguments.client.as_deref().map(parse_network).transpose()?,

@@ -81,23 +81,22 @@ pub(super) fn client_orders(
 type ServicesByName<'a> = BTreeMap<&'a str, &'a ServiceSettings>;
 
 fn blocks(overrides: &Overrides, services: &ServicesByName<'_>, now: Time) -> Vec<Block> {
-    let service_of = |target: &OverrideTarget| match target {
-        OverrideTarget::Client { service, .. } => Some(services.get(service.as_deref()?)?.id),
-        _ => None,
-    };
+    let id_of = |name: &str| Some(services.get(name)?.id);
     let in_force = overrides.iter().filter(|(_, entry)| entry.is_in_force(now));
     let blocks = in_force.filter_map(|(target, entry)| {
         let OverrideTarget::Client { network, service } = target else {
             return None;
         };
-        let exceptions = overrides.exceptions(target, OverrideKind::Blocked);
         Some(Block {
             network: *network,
             service: match service {
-                Some(_) => Some(service_of(target)?),
+                Some(name) => Some(id_of(name)?),
                 None => None,
             },
-            exceptions: exceptions.filter_map(|(own, _)| service_of(own)).collect(),
+            exceptions: overrides
+                .services_excepted_from(target)
+                .filter_map(id_of)
+                .collect(),
             stamp: entry.stamp,
         })
     });

@@ -1,7 +1,7 @@
 //! What the reply to a block, or to a drain that closes connections, has to say: only the proxy
 //! carries these out, and blocks can overlap.
 
-use chinthe_config::{Config, Failure, Forward, Service};
+use chinthe_config::{Config, Failure, Forward, IpNet, Service};
 use chinthe_core::{OverrideTarget, Overrides, Time};
 use chinthe_report::admin::{
     OverrideRefused, OverrideRequest, OverrideSetting, network_text, target_text,
@@ -16,10 +16,10 @@ pub(super) fn check_effect(
     now: Time,
 ) -> Result<Option<Failure>, OverrideRefused> {
     let outcome = match &request.target {
-        OverrideTarget::Client { service, .. }
+        OverrideTarget::Client { network, service }
             if request.settings == [OverrideSetting::Blocked(true)] =>
         {
-            check_block(config, service.as_deref())
+            check_block(config, *network, service.as_deref())
         }
         OverrideTarget::Client { .. } => check_unblock(overrides, &request.target, now),
         target if request.close_after.is_some() => check_closing(config, target).map(|()| None),
@@ -28,7 +28,11 @@ pub(super) fn check_effect(
     outcome.map_err(OverrideRefused::UnknownTarget)
 }
 
-fn check_block(config: &Config, service: Option<&str>) -> Result<Option<Failure>, String> {
+fn check_block(
+    config: &Config,
+    network: IpNet,
+    service: Option<&str>,
+) -> Result<Option<Failure>, String> {
     let services = config.services.iter();
     let (proxied, forwarded): (Vec<_>, Vec<_>) = services
         .filter(|known| service.is_none_or(|name| known.name == name))
@@ -48,6 +52,18 @@ fn check_block(config: &Config, service: Option<&str>) -> Result<Option<Failure>
         return Err(format!(
             "nothing is blocked: a block acts in the proxy, and doesn't apply to {cause}; use the firewall"
         ));
+    }
+    // Both are what a backend or a node sees instead of the client.
+    let address = network.addr();
+    if network == address.into()
+        && (config.knows_listen_address(address) || proxied.iter().any(|one| one.is_proxy(address)))
+    {
+        return Ok(Some(Failure::new(
+            format!(
+                "{address} is a node, a VIP or a proxy in `accept_proxy`, and the block doesn't apply to the clients behind it"
+            ),
+            "`chinthe connections` has each client's own address as CLIENT",
+        )));
     }
     Ok((!exceptions.is_empty()).then(|| {
         Failure::new(
@@ -159,6 +175,8 @@ mod tests {
                 .unwrap_err()
                 .contains("`fast`")
         );
+        let of_vip = effect(SERVICES, &[], &request("10.0.0.9", Some("web"), true));
+        assert!(of_vip.unwrap().unwrap().contains("clients behind it"));
         assert!(block("", None).unwrap_err().contains("`local_ports`"));
     }
 

@@ -74,7 +74,11 @@ pub(super) fn check_table_takes(
         reason: format!(
             "`{}` has {} without an end, which would end together with the timed override. It was set at {:.0} by {} on `{}`{}",
             target_text(&existing.target),
-            existing.setting,
+            if target.is_client() {
+                "a block".into()
+            } else {
+                existing.setting.to_string()
+            },
             existing.since,
             existing.author.as_deref().unwrap_or("an operator"),
             existing.by,

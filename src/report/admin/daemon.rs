@@ -149,7 +149,7 @@ pub enum OverrideRefused {
     TooMany,
     /// The cluster takes no more blocks.
     #[error(
-        "the cluster has the maximum number of blocks, {}; end one with `chinthe unblock`, block a whole network, or use `deny` in the configuration file",
+        "the cluster has the maximum number of blocks, {}; end one with `chinthe unblock`, or use `deny` in the configuration file",
         chinthe_core::MAX_OVERRIDES
     )]
     TooManyBlocks,

@@ -170,6 +170,9 @@ impl OverrideRequest {
         }
         for setting in &self.settings {
             match (setting, &self.target) {
+                (OverrideSetting::Blocked(false), _) if self.duration.is_some() => {
+                    return invalid("the end of a block has no duration");
+                }
                 (OverrideSetting::Blocked(_), OverrideTarget::Client { .. }) => {}
                 (_, OverrideTarget::Client { .. }) => {
                     return invalid("a client has only `blocked`");
@@ -682,6 +685,7 @@ mod tests {
         let (client, backend) = (r#"{"client":{"network":"::1"}}"#, r#"{"backend":"a/b"}"#);
         for (target, rest, is_valid) in [
             (client, r#""blocked":true"#, true),
+            (client, r#""blocked":false,"for":"1m""#, false),
             (client, r#""state":"drain""#, false),
             (
                 r#"{"client":{"network":"::1","servise":"a"}}"#,

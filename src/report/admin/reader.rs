@@ -2,7 +2,7 @@
 //!
 //! The output of a failed command can contain a password, for example in a traceback. Every local
 //! user can reach the TCP port, so only operators get that output. The others get the exit status. The
-//! addresses of blocked clients are personal data, and only for operators, too.
+//! addresses of clients are personal data, and only for operators, too.
 
 use serde_json::Value;
 
@@ -14,6 +14,9 @@ use chinthe_core::{CheckFailure, CommandFailure};
 /// The words with which [`LastLines`](chinthe_core::LastLines) continues the text of a failure.
 /// Events and reasons arrive from other nodes as text, so the output is removed from the text.
 const OUTPUT: &str = ", output: ";
+
+/// In the error of a refused reload, a client's address follows these words.
+const CLIENTS: &str = "none of its latest clients";
 
 /// The kind of client that reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +63,7 @@ impl Reader {
     }
 }
 
-/// Words the problem again without the output, because its message continues with the other nodes
+/// Words the problem again without the output or the address, because its message continues with the other nodes
 /// that have it.
 fn remove_from_problem(problem: &mut ProblemText, asked: &str) {
     for other in &mut problem.also {
@@ -69,7 +72,9 @@ fn remove_from_problem(problem: &mut ProblemText, asked: &str) {
     let Some(details) = &mut problem.details else {
         return;
     };
+    let mut had_address = false;
     match details {
+        Problem::ConnectionLimit { main_source, .. } => had_address = main_source.take().is_some(),
         Problem::CheckFails {
             failure: Some(failure),
             ..
@@ -93,7 +98,7 @@ fn remove_from_problem(problem: &mut ProblemText, asked: &str) {
         }
         _ => {}
     }
-    if problem.message.contains(OUTPUT) {
+    if had_address || problem.message.contains(OUTPUT) {
         problem.message = details
             .describe_shared(problem.nodes.clone(), asked)
             .message;
@@ -130,7 +135,8 @@ fn remove_from_texts(json: &mut Value) -> bool {
 }
 
 fn remove_from_text(text: &mut String) -> bool {
-    let start = text.find(OUTPUT);
+    let after_clients = text.find(CLIENTS).map(|at| at + CLIENTS.len());
+    let start = text.find(OUTPUT).into_iter().chain(after_clients).min();
     text.truncate(start.unwrap_or(text.len()));
     start.is_some()
 }
@@ -144,6 +150,41 @@ mod tests {
 
     fn failure() -> CommandFailure {
         CommandFailure::Status(7, LastLines("password, output: password".into()))
+    }
+
+    #[test]
+    fn other_readers_get_no_address_of_a_client_at_a_limit_or_in_a_refused_reload() {
+        let mut status = pair();
+        let full = Problem::ConnectionLimit {
+            service: "myweb".into(),
+            main_source: Some("192.0.2.66".into()),
+            is_own_limit: true,
+            full_backends: None,
+        };
+        let error =
+            "`allow` of `myweb` admits none of its latest clients, such as 192.0.2.66".into();
+        status.problems = [full, Problem::ReloadRefused { error }]
+            .map(|one| one.describe("ha1"))
+            .into();
+        let mut event = Record::message(
+            "",
+            [("source".into(), "192.0.2.66".into())]
+                .into_iter()
+                .collect(),
+        );
+        event.text = crate::telemetry::record::Text::Event("service.source_limit".into());
+        let shown = |reader: Reader| {
+            format!(
+                "{:?}",
+                (reader.status(status.clone()), reader.event(event.clone()))
+            )
+        };
+        assert_eq!(shown(Reader::Operator).matches("192.0.2.66").count(), 5);
+        let public = shown(Reader::Other);
+        assert!(
+            !public.contains("192.0.2.66") && public.contains("is full"),
+            "{public}"
+        );
     }
 
     #[test]

@@ -52,7 +52,15 @@ pub(super) fn override_statuses(snapshot: &Snapshot) -> Vec<status::Override> {
     });
     let entries = in_force.into_iter();
     entries
-        .map(|found| override_status(override_entry(found, &core.cluster.roster, &node.identity)))
+        .map(|found| {
+            let mut shown =
+                override_status(override_entry(found, &core.cluster.roster, &node.identity));
+            if shown.is_block {
+                shown.setting +=
+                    &status::list(", except in ", all.services_excepted_from(found.0), ", ");
+            }
+            shown
+        })
         .collect()
 }
 

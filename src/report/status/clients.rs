@@ -140,7 +140,7 @@ impl ClientList {
     /// What the list lacks.
     pub(crate) fn notes(&self) -> impl Iterator<Item = String> {
         let notes = [
-            (self.clients.is_empty()).then(|| "no client was found".to_owned()),
+            (self.clients.is_empty()).then(|| "no client was found; `chinthe status` shows blocks, and full services whose clients wait unseen".to_owned()),
             self.truncated.then(|| {
                 "only the busiest and the latest refused addresses are listed; `chinthe clients --client` finds another one".to_owned()
             }),

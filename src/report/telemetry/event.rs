@@ -267,7 +267,7 @@ events! {
         => "An operator has blocked `{client}`[ in `{service}`] ({duration}, by {by})[: {reason}].";
     INFO "client.unblocked" ClientUnblocked(client: &'a str, service: Option<&'a str>, by: Option<&'a str>, reason: Option<&'a str>)
         "An operator has ended a block on this node. Without `by`, the time of `--for` is over."
-        => "The block of `{client}`[ in `{service}`] has ended[, by {by}][: {reason}].";
+        => "`{client}` is unblocked[ in `{service}`][, by {by}][: {reason}].";
     ERROR "state.damaged" StateDamaged(file: &'a str, error: &'a str)
         "The node can't read a file of its state directory, and has set it aside."
         => "This node has set a damaged file aside as {file}: {error}.";

@@ -106,11 +106,15 @@ impl Record {
         name.starts_with(BLOCKS)
     }
 
-    /// Removes the address of a blocked client, and the reason, which may repeat it.
+    /// Removes the address of a client, and the reason of its block, which may repeat it.
     pub fn hide_client(&mut self) {
         if self.name().starts_with(BLOCKS) {
             self.fields.insert("client".into(), "a client".into());
             self.fields.shift_remove("reason");
+        } else if self.name().starts_with("service.")
+            && let Some(source) = self.fields.get_mut("source")
+        {
+            *source = "one address".into();
         }
     }
 

@@ -202,7 +202,8 @@ fn any_node_lists_the_clients_of_all_and_blocks_one(sandbox: Sandbox) -> Outcome
         public.contains("client.blocked") && !public.contains("192.168.56.13"),
         "{public}"
     );
-    say(ha1, &format!("unblock {GREEDY}"))?;
+    say(ha1, &format!("unblock {GREEDY} db"))?;
+    assert!(say(ha2, "status")?.contains("blocked, except in db"));
     connect(lab, GREEDY, ha2)?;
 
     ha2.stop_daemon()?;

@@ -65,6 +65,24 @@ fn the_latest_command_for_a_service_or_for_all_decides_about_a_block() {
 }
 
 #[test]
+fn a_block_for_all_services_outlasts_a_later_timed_one_for_a_single_service() {
+    let mut node = node();
+    node.order(client(None), OverrideValue::Blocked(true), |_| {});
+    let (in_web, expires_at) = (client(Some("web")), Some(node.now + MINUTE));
+    assert_eq!(
+        node.core
+            .overrides()
+            .open_ended_replaced_by(&in_web, OverrideKind::Blocked),
+        None
+    );
+    node.order(in_web, OverrideValue::Blocked(true), |entry| {
+        entry.expires_at = expires_at;
+    });
+    node.run_for(MINUTE * 2);
+    assert_eq!(node.is_blocked(), [true; 2]);
+}
+
+#[test]
 fn a_block_ends_at_its_time_or_with_its_service() {
     let mut node = node();
     let expires_at = Some(node.now + MINUTE);

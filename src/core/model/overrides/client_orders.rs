@@ -29,7 +29,7 @@ pub struct Block {
     pub network: IpNet,
     /// `None` for all services.
     pub service: Option<ServiceId>,
-    /// The services for which an operator has set something else since.
+    /// The services in which an operator has ended the block.
     pub exceptions: Vec<ServiceId>,
     /// Distinguishes a repeated block from the earlier one.
     pub stamp: OverrideStamp,

@@ -162,8 +162,10 @@ impl Overrides {
         target: &'a OverrideTarget,
         kind: OverrideKind,
     ) -> Option<(&'a OverrideTarget, &'a Override)> {
-        let mut replaced =
-            (self.deciding(target, kind).into_iter()).chain(self.exceptions(target, kind));
+        // A block for all services outlasts a later one for a single service.
+        let deciding = (self.deciding(target, kind))
+            .filter(|(other, _)| !target.is_client() || *other == target);
+        let mut replaced = deciding.into_iter().chain(self.exceptions(target, kind));
         replaced.find(|(_, entry)| !entry.value.is_default() && entry.expires_at.is_none())
     }
 }
@@ -206,6 +208,23 @@ impl Overrides {
             .filter(move |(other, entry)| target.includes(other) && entry.value.kind() == kind)
     }
 
+    /// The services in which an operator has ended the block for all services. A later block in one
+    /// service is no exception, also after its time is over.
+    pub fn services_excepted_from<'a>(
+        &'a self,
+        block: &'a OverrideTarget,
+    ) -> impl Iterator<Item = &'a str> {
+        let later = self.exceptions(block, OverrideKind::Blocked);
+        later.filter_map(|(target, entry)| match target {
+            OverrideTarget::Client { service, .. }
+                if entry.value.is_default() && !entry.is_tombstone() =>
+            {
+                service.as_deref()
+            }
+            _ => None,
+        })
+    }
+
     /// The blocks in force for any of the clients from `network`: in `service`, or with `None` in any.
     pub fn blocks_overlapping<'a>(
         &'a self,
@@ -215,18 +234,17 @@ impl Overrides {
     ) -> impl Iterator<Item = &'a OverrideTarget> {
         let overlapping = self.iter().filter(move |(target, entry)| {
             let OverrideTarget::Client {
-                network: blocked, ..
+                network: blocked,
+                service: own,
             } = target
             else {
                 return false;
             };
-            let decides_in = |service: &str| {
-                let own = OverrideTarget::Client {
-                    network: *blocked,
-                    service: Some(service.into()),
-                };
-                let deciding = self.deciding(&own, OverrideKind::Blocked);
-                deciding.is_some_and(|(deciding, _)| deciding == *target)
+            let decides_in = |name: &str| match own {
+                Some(own) => own == name,
+                None => !self
+                    .services_excepted_from(target)
+                    .any(|other| other == name),
             };
             entry.is_in_force(now)
                 && (blocked.contains(&network) || network.contains(blocked))

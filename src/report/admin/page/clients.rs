@@ -4,7 +4,7 @@ use maud::{Markup, html};
 
 use super::with_names;
 use crate::admin::overrides::{OverrideList, OverrideSetting, network_text};
-use crate::status::ClientList;
+use crate::status::{ClientList, list};
 use chinthe_core::OverrideTarget;
 
 pub(super) fn section(mut list: ClientList, overrides: &OverrideList) -> Markup {
@@ -66,7 +66,7 @@ fn blocks(overrides: &OverrideList) -> Markup {
                     @for (network, service, entry) in &blocks {
                         tr id=(format!("block-{}-{network}", service.unwrap_or("*"))) {
                             th scope="row" { (network) }
-                            td { (service.unwrap_or("all")) }
+                            td { (service.map_or_else(|| all_services(&entry.target, overrides), str::to_owned)) }
                             td data-label="Until" { (entry.expires.map_or_else(|| "no end".into(), |until| format!("{until:.0}"))) }
                             td data-label="Reason" { (entry.reason.as_deref().unwrap_or("-")) }
                             td { (button("unblock", network, *service)) }
@@ -76,6 +76,23 @@ fn blocks(overrides: &OverrideList) -> Markup {
             }
         }
     }
+}
+
+/// The services of a block for all services.
+fn all_services(block: &OverrideTarget, overrides: &OverrideList) -> String {
+    let ended = overrides
+        .entries
+        .iter()
+        .filter_map(|entry| match (block, &entry.target) {
+            (
+                OverrideTarget::Client { network: own, .. },
+                OverrideTarget::Client { network, service },
+            ) if network == own && entry.setting == OverrideSetting::Blocked(false) => {
+                service.as_ref()
+            }
+            _ => None,
+        });
+    format!("all{}", list(", except ", ended, ", "))
 }
 
 fn button(action: &str, network: &str, service: Option<&str>) -> Markup {

@@ -297,7 +297,7 @@ function start() {
     tryToken(form.elements.token.value.trim());
     form.reset();
   });
-  byId('forget')?.addEventListener('click', () => setToken(''));
+  byId('forget')?.addEventListener('click', () => { setToken(''); showResult('', 'good'); });
   byId('filter').addEventListener('input', () => filter(document));
   document.addEventListener('click', ({ target }) => {
     const button = target.closest('button[data-state]');
