@@ -62,7 +62,7 @@ fn the_readme_shows_the_status_after_a_power_loss(sandbox: Sandbox) -> Outcome {
         })
     })?;
 
-    let shown = guide::block(&readme, "# chinthe", "text");
+    let shown = guide::block(&readme, "## What a cluster gives you", "text");
     let mut printed = String::new();
     let is_current = holds_within(WAIT_TIMEOUT, || {
         printed = status(ha3).unwrap_or_default();
@@ -138,7 +138,7 @@ fn stable_words(status: &str) -> Vec<Vec<&str>> {
     lines
 }
 
-/// Takes the screenshots of the README and the guide, while clients use the VIP.
+/// Takes the screenshots of the guide, while clients use the VIP.
 fn take_pictures(lab: &Lab, directory: &Path) -> Outcome {
     let browser = Browser::start(&lab.logs().with_file_name("browser"))?;
     let _client = lab.client(ClientPlan::of(TARGET))?;
