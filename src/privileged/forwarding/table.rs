@@ -332,10 +332,7 @@ pub(super) fn add_node_path_check_rules(
         batch.add_rule("from_vip", &source.snat(version, false));
     }
     // Conntrack has seen the ACK before any chain, so the entry's state doesn't show the handshake.
-    let later = is_marked(NftRule::new())
-        .only_tcp()
-        .load_tcp_flags()
-        .has_none(&[SYN | RST]);
+    let later = is_marked(NftRule::new()).only_tcp_without_syn_or_rst();
     batch.add_rule(
         "track",
         &later

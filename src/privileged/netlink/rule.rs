@@ -129,6 +129,7 @@ const SYN: [u8; 1] = [0x02];
 const RST: [u8; 1] = [0x04];
 const ACK_OR_RST: [u8; 1] = [0x14];
 const ACK_OR_SYN: [u8; 1] = [0x12];
+const SYN_OR_RST: [u8; 1] = [0x06];
 /// The kind of the TCP option "maximum segment size" (RFC 9293 section 3.2).
 const SEGMENT_SIZE: u8 = 2;
 const NFT_EXTHDR_OP_TCPOPT: u32 = 1;
@@ -340,6 +341,11 @@ impl NftRule {
     /// have except the first SYN.
     pub(crate) fn only_tcp_with_ack_or_rst(self) -> Self {
         self.only_tcp().load_tcp_flags().has_any(&ACK_OR_RST)
+    }
+
+    /// Continues if the packet is TCP, and neither opens nor resets a connection.
+    pub(crate) fn only_tcp_without_syn_or_rst(self) -> Self {
+        self.only_tcp().load_tcp_flags().has_none(&SYN_OR_RST)
     }
 
     /// Continues if the packet is TCP with the flag SYN and without ACK.

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io;
+use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ClientPlan, Node, SESSIONS_PORT, Sandbox, Sessions, TARGET_IPV6};
+use chinthe_wire::path_check::HOP_LIMIT_TO_NEXT;
 use socket2::{Domain, Socket, Type};
 
 use crate::support::active_cluster::{ECHO_PORT, config, echo};
@@ -35,6 +36,9 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(by_source_each_client_has_one_node_and_the_change_ends_no_connection)
         .rewrites_packets(),
     test_fn!(a_node_that_clients_would_not_reach_gets_no_share).rewrites_packets(),
+    test_fn!(a_path_check_whose_kernel_acknowledges_opens_no_connection_on_the_next_node)
+        .rewrites_packets()
+        .long(),
     test_fn!(a_closed_cluster_port_of_the_holder_ends_no_connection)
         .rewrites_packets()
         .long(),
@@ -166,6 +170,32 @@ fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
         lost > 0 && survivors.survived == survivors.all - lost,
         "{survivors:?}, the node had {lost}"
     );
+    Ok(())
+}
+
+fn a_path_check_whose_kernel_acknowledges_opens_no_connection_on_the_next_node(
+    sandbox: Sandbox,
+) -> Outcome {
+    let Some(cluster) = Cluster::start_active(sandbox, None)? else {
+        return Ok(());
+    };
+    cluster.await_well()?;
+    let sources = cluster.addresses(2);
+    for (source, target) in sources.into_iter().zip(cluster.targets(ECHO_PORT)) {
+        let open = || Socket::new(Domain::for_address(target), Type::STREAM, None);
+        let mut socket = cluster.ha(2).machine().namespace().within(open)?;
+        if target.is_ipv4() {
+            socket.set_ttl_v4(HOP_LIMIT_TO_NEXT.into())?;
+        } else {
+            socket.set_unicast_hops_v6(HOP_LIMIT_TO_NEXT.into())?;
+        }
+        socket.bind(&SocketAddr::new(source, 0).into())?;
+        socket.connect_timeout(&target.into(), WAIT_TIMEOUT)?;
+        socket.send(b"hello")?;
+        socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+        let echoed = socket.read(&mut [0; 16]).map_err(|error| error.kind());
+        assert_eq!(echoed, Err(io::ErrorKind::WouldBlock), "{target}");
+    }
     Ok(())
 }
 

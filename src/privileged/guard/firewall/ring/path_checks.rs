@@ -47,6 +47,13 @@ pub(super) fn add_path_check_chains(batch: &mut NftBatch, version: IpVersion) {
         "this node's path check has to leave, although the VIP is a local address",
     );
     let rules = [
+        // The kernel sends the ACK by itself if the daemon is late, or if the SYN-ACK arrives twice.
+        // A change of the ring can lose the reset that follows, and the other node would keep the
+        // connection until `keepalive` ends it.
+        NftRule::new()
+            .only_tcp_without_syn_or_rst()
+            .drop()
+            .with_comment("a path check ends before the handshake does"),
         with_protocol(version.load_connection(NftRule::new()))
             .add_or_renew_in_set("checks", CHECK_LIFETIME),
         with_ttl(path_check::HOP_LIMIT_TO_NEXT).jump("copy"),
