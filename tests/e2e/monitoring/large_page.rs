@@ -13,10 +13,10 @@ use std::thread;
 
 use chinthe_lab::Sandbox;
 use chinthe_report::admin::{
-    Daemon, EventLog, HostNames, Listeners, OverrideList, OverrideRequest, OverrideResult,
+    Daemon, EventLog, HostNames, Listed, Listeners, OverrideList, OverrideRequest, OverrideResult,
     ReloadResult, RequestCounts, Sources, Token, read_token, serve,
 };
-use chinthe_report::status::Status;
+use chinthe_report::status::{ClientFilter, ClientList, Status};
 use chinthe_report::telemetry::{MetricsFormat, Record};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -168,6 +168,12 @@ impl Daemon for LargeCluster {
 
     fn metrics(&self, _format: MetricsFormat, _requests: RequestCounts) -> String {
         String::new()
+    }
+
+    fn clients(&self, _filter: ClientFilter) -> oneshot::Receiver<Listed<ClientList>> {
+        let (sender, receiver) = oneshot::channel();
+        let _ = sender.send(Ok(ClientList::default()));
+        receiver
     }
 
     fn scrape_targets(&self) -> BTreeMap<String, String> {
