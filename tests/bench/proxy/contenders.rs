@@ -13,6 +13,7 @@ use anyhow::{Context, Result, bail};
 use chinthe_lab::Machine;
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::current_haproxy::is_installed;
 use crate::load::{ANSWER, Job, REQUEST};
 use crate::process::Family;
 
@@ -87,37 +88,6 @@ impl Contender {
     pub(crate) fn is_here(self) -> bool {
         self.program().is_empty() || is_installed(self.program())
     }
-}
-
-/// Whether a command exists.
-pub(crate) fn is_installed(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
-}
-
-/// Puts Debian 13's `HAProxy` 3.0 first in `PATH`, and unpacks it into the build directory if it is
-/// missing there. If that fails, the installed haproxy stays. Call it before the first thread starts.
-#[allow(unsafe_code)]
-pub(crate) fn prefer_current_haproxy() -> Result<()> {
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("haproxy");
-    let may_install = std::env::var_os("CHINTHE_NO_INSTALL").is_none_or(|value| value != "1");
-    if !directory.exists() && may_install && is_installed("apt-get") {
-        let script = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/tests/bench/proxy/fetch-haproxy"
-        );
-        Command::new(script).arg(&directory).status()?;
-    }
-    let before = std::env::var_os("PATH").unwrap_or_default();
-    let paths = std::iter::once(directory.join("path")).chain(std::env::split_paths(&before));
-    let path = std::env::join_paths(paths)?;
-    // SAFETY: the process has no other thread yet.
-    unsafe { std::env::set_var("PATH", path) };
-    if let Ok(version) = Command::new("haproxy").arg("-v").output() {
-        let text = String::from_utf8_lossy(&version.stdout);
-        eprintln!("{}", text.lines().next().unwrap_or_default());
-    }
-    Ok(())
 }
 
 /// Starts haproxy or nginx with one thread, at port 80 of a lab's machine.

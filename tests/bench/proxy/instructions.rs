@@ -17,7 +17,8 @@ use chinthe_config::{self as config, Timeouts};
 use chinthe_core::{BackendId, ServiceId};
 use chinthe_proxy::{Plan, Pool, PoolTarget, Pools, Proxy, ServicePlan, SourceLimits, listen};
 
-use crate::contenders::{is_installed, missing};
+use crate::contenders::missing;
+use crate::current_haproxy::is_installed;
 use crate::load::{ANSWER, REQUEST};
 
 /// The first argument that starts this program as the counted proxy.

@@ -14,7 +14,8 @@ use std::{fs, io, thread};
 use anyhow::{Context, Result, anyhow, ensure};
 use chinthe_lab::{Lab, Sandbox, TARGET, enter};
 
-use crate::contenders::{is_installed, missing};
+use crate::contenders::missing;
+use crate::current_haproxy::is_installed;
 use crate::load::{Job, Load, Seen, Until};
 use crate::report::median;
 

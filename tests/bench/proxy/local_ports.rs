@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use chinthe_lab::{ConfigSource, Lab, Sandbox};
 
-use crate::contenders::{is_installed, missing};
+use crate::contenders::missing;
+use crate::current_haproxy::is_installed;
 use crate::report::median;
 use crate::scale::{Quotas, await_shares, let_serve, with_quotas};
 use crate::tls::Connector;

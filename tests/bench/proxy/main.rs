@@ -17,6 +17,7 @@ mod clients;
 mod contenders;
 mod copy;
 mod costs;
+mod current_haproxy;
 mod instructions;
 mod kernel;
 #[path = "../failover/lateness.rs"]
@@ -232,7 +233,7 @@ fn main() -> Result<()> {
         || options.clients
         || options.costs);
     if has_peers {
-        contenders::prefer_current_haproxy()?;
+        current_haproxy::prefer_current_haproxy()?;
     }
     if options.sustained {
         return sustained::main(&options);
@@ -459,7 +460,7 @@ impl<'a> Bench<'a> {
         if self.placement == Placement::Free && !self.options.smoke {
             return Ok(());
         }
-        if !contenders::is_installed("strace") {
+        if !current_haproxy::is_installed("strace") {
             return contenders::missing("strace");
         }
         for mode in modes

@@ -17,7 +17,8 @@ use std::{fs, io};
 use anyhow::{Context, Result, ensure};
 use chinthe_lab::{Lab, Node, Sandbox, TARGET, enter};
 
-use crate::contenders::{is_installed, missing};
+use crate::contenders::missing;
+use crate::current_haproxy::is_installed;
 use crate::load::{Job, Load, REQUEST, Until, own_cpu};
 use crate::process::Family;
 use crate::report::median;

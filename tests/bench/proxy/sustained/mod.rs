@@ -17,7 +17,8 @@ use anyhow::{Context, Result, ensure};
 use chinthe_lab::{Lab, Machine, Node, Sandbox, TARGET, enter};
 
 use self::traffic::{BODY, Client, Clients, Tally, pause};
-use crate::contenders::{self, Contender, Running, is_installed, missing};
+use crate::contenders::{self, Contender, Running, missing};
+use crate::current_haproxy::is_installed;
 use crate::process::{Family, pin};
 use crate::{Options, chosen, raise_limit};
 

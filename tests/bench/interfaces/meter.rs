@@ -1,0 +1,211 @@
+//! Measures what a request costs its client and the node that answers.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use chinthe_lab::{Machine, holds_within};
+use serde::{Deserialize, Serialize};
+
+use crate::process::Family;
+use crate::shape::ADMIN;
+
+/// The rows that are no CPU time of a request.
+pub(crate) const AT_REST: &str = "at rest";
+pub(crate) const MEMORY: &str = "memory";
+pub(crate) const PAGE_SIZE: &str = "size of the page";
+
+/// The work that follows an answer, such as the gossip of a change, counts for this long.
+const AFTERMATH: Duration = Duration::from_millis(250);
+/// The first announcements, and the frequent gossip of a new cluster, are over after this time.
+const SETTLE_TIME: Duration = Duration::from_secs(15);
+const TIME_AT_REST: Duration = Duration::from_secs(30);
+
+/// The figure of each row.
+pub(crate) type Figures = BTreeMap<String, f64>;
+
+/// What to measure.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Plan {
+    /// The rows; empty for all.
+    pub(crate) only: Vec<String>,
+    pub(crate) runs: usize,
+    pub(crate) is_smoke: bool,
+}
+
+impl Plan {
+    pub(crate) fn has(&self, row: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|one| one == row)
+    }
+}
+
+pub(crate) struct Meter<'a> {
+    /// The first process of each measured server.
+    servers: Vec<u32>,
+    plan: &'a Plan,
+    /// The part of a core that the servers need without requests.
+    idle_load: f64,
+    pub(crate) figures: Figures,
+}
+
+impl<'a> Meter<'a> {
+    /// Measures the CPU time of all `servers` together, in percent of a core.
+    pub(crate) fn at_rest(servers: Vec<u32>, plan: &'a Plan) -> Result<Figures> {
+        let meter = Self::new(servers, plan);
+        let (before, window) = if plan.is_smoke {
+            (AFTERMATH, AFTERMATH)
+        } else {
+            (SETTLE_TIME, TIME_AT_REST)
+        };
+        holds_within(before, || false);
+        Ok([(AT_REST.into(), meter.load_within(window)? * 100.0)].into())
+    }
+
+    /// Begins with the memory of `servers`, and with their CPU time without requests.
+    pub(crate) fn start(servers: Vec<u32>, plan: &'a Plan) -> Result<Self> {
+        let mut meter = Self::new(servers, plan);
+        let seconds = if plan.is_smoke { 0 } else { 5 };
+        holds_within(Duration::from_secs(seconds), || false);
+        let loads = (0..plan.runs).map(|_| meter.load_within(AFTERMATH));
+        meter.idle_load = median(loads.collect::<Result<_>>()?);
+        Ok(meter)
+    }
+
+    fn new(servers: Vec<u32>, plan: &'a Plan) -> Self {
+        Self {
+            servers,
+            plan,
+            idle_load: 0.0,
+            figures: Figures::new(),
+        }
+    }
+
+    /// Records the memory as it is now, so with all that the earlier requests have left behind.
+    pub(crate) fn record_memory(&mut self) -> Result<()> {
+        if self.plan.has(MEMORY) {
+            let memory = self.servers.iter().map(|id| Family::of(*id).memory());
+            let megabytes = memory.sum::<Result<u64>>()? as f64 / 1e6;
+            self.figures.insert(MEMORY.into(), megabytes);
+        }
+        Ok(())
+    }
+
+    /// Records the median CPU time of a command and the servers, in ms. `prepare` gets the number of
+    /// the run, and returns the command.
+    pub(crate) fn time(
+        &mut self,
+        row: &str,
+        prepare: impl Fn(usize) -> Result<Command>,
+    ) -> Result<()> {
+        if !self.plan.has(row) {
+            return Ok(());
+        }
+        let mut times = Vec::new();
+        for number in 0..self.plan.runs {
+            let command = prepare(number)?;
+            let began = Instant::now();
+            let before = self.cpu_of_servers()? + cpu_of_ended_commands();
+            self.run(command)?;
+            let spent = self.cpu_of_servers()? + cpu_of_ended_commands();
+            let idle = began.elapsed().mul_f64(self.idle_load);
+            times.push(spent.saturating_sub(before + idle).as_secs_f64() * 1000.0);
+        }
+        self.figures.insert(row.into(), median(times));
+        Ok(())
+    }
+
+    /// Times the request for a path of the admin server.
+    pub(crate) fn time_path(&mut self, path: &str, machine: &Machine) -> Result<()> {
+        self.time(path, |_| Ok(curl(machine, path)))
+    }
+
+    pub(crate) fn record_page_size(&mut self, machine: &Machine) -> Result<()> {
+        if self.plan.has(PAGE_SIZE) {
+            let page = curl(machine, "/").output()?.stdout;
+            ensure!(!page.is_empty(), "the page is empty");
+            let kilobytes = page.len() as f64 / 1e3;
+            self.figures.insert(PAGE_SIZE.into(), kilobytes);
+        }
+        Ok(())
+    }
+
+    fn run(&self, command: Command) -> Result<()> {
+        run(command)?;
+        if !self.plan.is_smoke {
+            holds_within(AFTERMATH, || false);
+        }
+        Ok(())
+    }
+
+    fn load_within(&self, window: Duration) -> Result<f64> {
+        let (before, began) = (self.cpu_of_servers()?, Instant::now());
+        std::thread::park_timeout(window);
+        let spent = self.cpu_of_servers()?.saturating_sub(before);
+        Ok(spent.div_duration_f64(began.elapsed()))
+    }
+
+    fn cpu_of_servers(&self) -> Result<Duration> {
+        let mut sum = Duration::ZERO;
+        for &id in &self.servers {
+            sum += Family::of(id).cpu_by_process().values().sum::<Duration>();
+            sum += cpu_of_ended_children(id)?;
+        }
+        Ok(sum)
+    }
+}
+
+/// Runs a command without its output. It may report a problem of the cluster.
+pub(crate) fn run(mut command: Command) -> Result<()> {
+    let output = command.stdout(Stdio::null()).output()?;
+    ensure!(
+        matches!(output.status.code(), Some(0 | 3)),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(())
+}
+
+/// Runs a command that only prepares a measured one, and waits for what follows from it.
+pub(crate) fn prepare(command: Command) -> Result<()> {
+    run(command)?;
+    holds_within(AFTERMATH, || false);
+    Ok(())
+}
+
+pub(crate) fn curl(machine: &Machine, path: &str) -> Command {
+    let mut curl = machine.command("curl");
+    curl.args(["--silent", "--show-error", "--fail", "--noproxy", "*"])
+        .arg(format!("http://{ADMIN}{path}"));
+    curl
+}
+
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+/// An upgrade ends a daemon. `cutime` and `cstime` of `proc_pid_stat(5)` have its time, in ticks.
+fn cpu_of_ended_children(id: u32) -> Result<Duration> {
+    let stat = fs::read_to_string(format!("/proc/{id}/stat"))?;
+    let (_, fields) = stat.rsplit_once(") ").context("no process name")?;
+    let ticks = fields.split(' ').skip(13).take(2).map(str::parse::<u32>);
+    let tick = Duration::from_secs(1) / rustix::param::clock_ticks_per_second() as u32;
+    Ok(tick * ticks.sum::<Result<u32, _>>()?)
+}
+
+/// The same for this process, to the microsecond.
+#[allow(unsafe_code)]
+fn cpu_of_ended_commands() -> Duration {
+    // SAFETY: all zeros are a valid `rusage`, and the call only writes it.
+    let usage = unsafe {
+        let mut usage: libc::rusage = std::mem::zeroed();
+        libc::getrusage(libc::RUSAGE_CHILDREN, &raw mut usage);
+        usage
+    };
+    let times = [usage.ru_utime, usage.ru_stime].into_iter();
+    times
+        .map(|time| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000))
+        .sum()
+}

@@ -1,0 +1,116 @@
+//! The commands and endpoints of chinthe.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::Result;
+use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
+
+use crate::meter::{Figures, Meter, Plan, prepare, run};
+use crate::shape::{HOLDER, Shape};
+
+const START_TIMEOUT: Duration = Duration::from_secs(180);
+
+const PATHS: [&str; 8] = [
+    "/",
+    "/livez",
+    "/readyz",
+    "/active?vip=v0",
+    "/metrics",
+    "/api/v1/status",
+    "/api/v1/events",
+    "/api/v1/prometheus/targets",
+];
+
+/// Each command, after the one that gives it something to change.
+const COMMANDS: [(Option<&str>, &str); 14] = [
+    (None, "status"),
+    (None, "status --json"),
+    (None, "explain"),
+    (None, "events"),
+    (None, "connections"),
+    (None, "clients"),
+    (None, "prometheus-config"),
+    (Some("ready s0/b0"), "maint s0/b0"),
+    (Some("ready s0/b0"), "drain s0/b0"),
+    (Some("drain s0/b0"), "ready s0/b0"),
+    (Some("weight s0/b0 default"), "weight s0/b0 5"),
+    (Some("unblock 192.0.2.1"), "block 192.0.2.1"),
+    (Some("block 192.0.2.1"), "unblock 192.0.2.1"),
+    (Some("move v0 --home"), "move v0 ha2"),
+];
+
+pub(crate) fn measure(
+    sandbox: Sandbox,
+    program: &Path,
+    shape: Shape,
+    plan: &Plan,
+) -> Result<Figures> {
+    let imported = sandbox.directory().join("haproxy.cfg");
+    let lab = Lab::builder(sandbox)
+        .program(program)
+        .nodes(shape.nodes)
+        .config(ConfigSource::Text(shape.chinthe(1)))
+        .without_daemons()
+        .start()?;
+    lab.nodes().iter().try_for_each(Node::start)?;
+    let holder = lab.node(HOLDER)?;
+    lab.wait_for("the nodes", START_TIMEOUT, || {
+        let is_ready = |node: &Node| node.get("/readyz").is_ok();
+        lab.nodes().iter().all(is_ready) && holder.get("/active?vip=v0").is_ok()
+            || holds_within(Duration::from_millis(200), || false)
+    })?;
+    let id = |node: &Node| Ok(node.launcher()?.as_raw_pid().cast_unsigned());
+    if shape.is_at_rest {
+        return Meter::at_rest(lab.nodes().iter().map(id).collect::<Result<_>>()?, plan);
+    }
+
+    let mut meter = Meter::start(vec![id(holder)?], plan)?;
+    let command = |words: &str| -> Command {
+        let mut command = holder.command();
+        command.args(words.split(' '));
+        command
+    };
+    let with_file = |words: &str| {
+        let mut command = command(words);
+        command.arg("--config").arg(holder.config());
+        command
+    };
+    for path in PATHS {
+        meter.time_path(path, holder.machine())?;
+    }
+    meter.record_page_size(holder.machine())?;
+    for (before, words) in COMMANDS {
+        let name = words.split(' ').next().unwrap_or_default();
+        // An earlier version can lack the command.
+        if run(command(&format!("help {name}"))).is_ok() {
+            meter.time(if before.is_some() { name } else { words }, |_| {
+                before.map(with_file).map(prepare).transpose()?;
+                Ok(with_file(words))
+            })?;
+        }
+    }
+    prepare(with_file("move v0 --home"))?;
+    meter.time("doctor", |_| {
+        Ok(with_file(&format!("doctor --node {HOLDER}")))
+    })?;
+    meter.time("check", |_| {
+        Ok(command(&format!("check {}", holder.config().display())))
+    })?;
+    fs::write(&imported, shape.haproxy_services())?;
+    meter.time("import", |_| {
+        let file = imported.display();
+        Ok(command(&format!(
+            "import --node ha1=192.168.56.21 --haproxy {file}"
+        )))
+    })?;
+    meter.time("reload", |number| {
+        fs::write(holder.config(), shape.chinthe(2 + number))?;
+        Ok(with_file("reload"))
+    })?;
+    meter.record_memory()?;
+    meter.time("upgrade", |_| Ok(with_file("upgrade")))?;
+    Ok(meter.figures)
+}
