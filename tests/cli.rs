@@ -118,8 +118,8 @@ impl Daemon for TestDaemon {
         serde_json::from_value(status).expect("a valid status")
     }
 
-    fn metrics(&self, _format: MetricsFormat, _requests: RequestCounts) -> String {
-        String::new()
+    fn metrics(&self, _format: MetricsFormat, _requests: RequestCounts) -> Vec<String> {
+        Vec::new()
     }
 
     fn scrape_targets(&self) -> BTreeMap<String, String> {

@@ -491,7 +491,9 @@ fn example_scrape() -> String {
         admin_requests: vec![("/", 200, 0)],
         ..DaemonCounters::default()
     };
-    Metrics::new(&config, "").render(MetricsFormat::Text, &status, &daemon)
+    Metrics::new(&config, "")
+        .render(MetricsFormat::Text, &status, &daemon)
+        .concat()
 }
 
 /// The metrics in a scrape: name, help and labels.

@@ -55,7 +55,7 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
             "use a duration such as `30s` or `2m`",
         )
     })?;
-    set_state(state, close_after, name, &arguments.state)?;
+    set_state(&target, state, close_after, name, &arguments.state)?;
     let say = text_output(&arguments.state.common);
     let Some(node) = &arguments.state.node else {
         let status = admin::fetch_status_of(&target, name)?;
@@ -219,11 +219,11 @@ pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
     let name = complete_address(arguments.state.backend.as_deref(), &target)?;
     let name = name.as_str();
     if arguments.state.backend.is_none() {
-        return set_state(AdminState::Ready, None, name, &arguments.state);
+        return set_state(&target, AdminState::Ready, None, name, &arguments.state);
     }
     let before = admin::fetch_status_of(&target, name)?;
     let was_out = named_backends(&before, name).all(|backend| backend.admin != AdminState::Ready);
-    set_state(AdminState::Ready, None, name, &arguments.state)?;
+    set_state(&target, AdminState::Ready, None, name, &arguments.state)?;
     named_backends(&before, name).for_each(warn_of_addresses_out_of_service);
     if !arguments.wait {
         return Ok(());
@@ -293,6 +293,7 @@ fn text_output(arguments: &OverrideArguments) -> TextOutput {
 
 /// `name` is the backend or the address, unless the arguments have a node.
 fn set_state(
+    server: &AdminServer,
     state: AdminState,
     close_after: Option<Duration>,
     name: &str,
@@ -314,6 +315,7 @@ fn set_state(
         Goal::Drained
     });
     set(
+        server,
         target,
         OverrideSetting::State(state),
         close_after,
@@ -326,6 +328,7 @@ pub(super) fn set_weight(arguments: &WeightArguments) -> Result<(), ErrorReport>
     let setting = OverrideSetting::Weight(arguments.weight.0);
     let target = admin_target::target_with_token(&arguments.common.node)?;
     set(
+        &target,
         parse_backend(&complete_address(Some(&arguments.backend), &target)?),
         setting,
         None,
@@ -344,6 +347,7 @@ pub(super) fn move_vip(arguments: &MoveArguments) -> Result<(), ErrorReport> {
     };
     let setting = OverrideSetting::Holder(arguments.node.clone());
     set(
+        &admin_target::target_with_token(&arguments.common.node)?,
         parse_vip(&arguments.vip),
         setting,
         None,
@@ -357,6 +361,7 @@ pub(super) fn block(is_blocked: bool, arguments: &BlockArguments) -> Result<(), 
     parse_network(&arguments.client)?;
     let target = parse_client(&arguments.client, arguments.service.as_deref());
     set(
+        &admin_target::target_with_token(&arguments.common.node)?,
         target,
         OverrideSetting::Blocked(is_blocked),
         None,
@@ -367,6 +372,7 @@ pub(super) fn block(is_blocked: bool, arguments: &BlockArguments) -> Result<(), 
 
 /// Sets an override, and waits for its `goal` if it moves VIPs.
 fn set(
+    node: &AdminServer,
     target: Result<OverrideTarget, String>,
     setting: OverrideSetting,
     close_after: Option<Duration>,
@@ -401,12 +407,11 @@ fn set(
         reason,
     };
 
-    let node = admin_target::target_with_token(&arguments.node)?;
     let before = goal
         .is_some()
-        .then(|| admin::fetch_status_of(&node, ""))
+        .then(|| admin::fetch_status_of(node, ""))
         .transpose()?;
-    let reply = admin::set_override(&node, &request)?;
+    let reply = admin::set_override(node, &request)?;
     if arguments.json {
         let json =
             serde_json::to_string_pretty(&reply).expect("text and numbers can be written as JSON");
@@ -428,7 +433,7 @@ fn set(
     }
     await_goal(
         &goal,
-        &node,
+        node,
         &before,
         arguments.force,
         text_output(arguments),

@@ -9,8 +9,8 @@ use super::arguments::{HostArguments, TargetArguments};
 use crate::output::{print, warning_text};
 use crate::tools::apply::left_out_note;
 use crate::tools::doctor;
-use chinthe_config::{self as config, ErrorReport, Failure};
-use chinthe_node::trial::{ReloadForecast, judge_forecasts};
+use chinthe_config::{self as config, Config, ErrorReport, Failure};
+use chinthe_node::trial::{Baseline, ReloadForecast, judge_forecasts};
 use chinthe_privileged::launcher::files::{ConfigFiles, from_memory_file};
 use chinthe_report::admin::{self, AdminServer, ReloadScope, Reloaded};
 
@@ -43,7 +43,7 @@ pub(super) fn run(
 /// commands that repair it, and gets no rules if the binary has its capabilities from `setcap`.
 struct FirewallFindings {
     node: String,
-    digest: String,
+    config: Config,
     /// The findings of `doctor`, as lines.
     findings: String,
     forecast: ReloadForecast,
@@ -54,22 +54,18 @@ impl FirewallFindings {
     /// reports why.
     fn run(node: &TargetArguments, target: &AdminServer) -> Option<Self> {
         let file = node.admin.is_none().then_some(&node.config)?;
-        let (_, before) = admin::fetch_status(target).ok()?;
+        let baseline: Baseline = admin::fetch_baseline(target).ok()?;
         let (config, _) = config::load(file).ok()?;
-        let additions = doctor::examine_additions(file, config.clone(), &before).ok()?;
+        let additions = doctor::examine_additions(file, config.clone(), target, &baseline).ok()?;
         let mut forecast = ReloadForecast::default();
-        forecast.add_firewall_effects(
-            &config,
-            &admin::fetch_baseline(target).ok()?,
-            &additions.effects,
-        );
+        forecast.add_firewall_effects(&config, &baseline, &additions.effects);
         let lines = additions
             .findings
             .iter()
             .map(|finding| format!("{finding}\n"));
         Some(Self {
-            node: before.node,
-            digest: config::hex(&config::digest(&config)),
+            node: baseline.node,
+            config,
             findings: lines.collect(),
             forecast,
         })
@@ -87,7 +83,8 @@ impl FirewallFindings {
 
     fn report(&self, reloaded: &Reloaded) -> Result<(), ErrorReport> {
         // The daemon may have read another file.
-        if self.findings.is_empty() || !self.digest.starts_with(&reloaded.config) {
+        let digest = || config::hex(&config::digest(&self.config));
+        if self.findings.is_empty() || !digest().starts_with(&reloaded.config) {
             return Ok(());
         }
         print(&self.findings)?;

@@ -83,7 +83,7 @@ pub(super) fn rotate(arguments: &RotateArguments) -> Result<(), ErrorReport> {
     let reload = || admin::reload(&target, &admin::ReloadScope::Node { force: false });
     let id = secret_id(new.as_bytes());
 
-    let (_, status) = admin::fetch_status(&target)?;
+    let status = admin::fetch_status(&target)?;
     let digest = config::hex(&config::digest(&config));
     if status
         .members
@@ -192,7 +192,7 @@ fn wait_for_all(
     let mut reported = String::new();
     while began.elapsed() < TIMEOUT {
         std::thread::park_timeout(POLL_INTERVAL);
-        let (_, status) = admin::fetch_status(target)?;
+        let status = admin::fetch_status(target)?;
         let members = status
             .members
             .iter()

@@ -9,7 +9,7 @@ use super::arguments::StatusArguments;
 use crate::output::Screen;
 use crate::output::{print, print_if_open, print_report, print_styled};
 use chinthe_config::ErrorReport;
-use chinthe_report::admin::{AdminServer, fetch_status};
+use chinthe_report::admin::{AdminServer, fetch_status, fetch_status_json, fetch_status_of};
 use chinthe_report::status::{Status, text};
 
 /// The exit status if the cluster has a problem.
@@ -20,17 +20,22 @@ const CLEAR: &str = "\x1b[H\x1b[J";
 
 pub(super) fn run(arguments: &StatusArguments) -> Result<ExitCode, ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
-    let (json, status) = fetch_status(&target)?;
     if arguments.watch {
+        // A wrong target is an error, unlike a node that stops answering.
+        fetch_status_of(&target, "")?;
         return watch(&target, arguments.json);
     }
-    let screen = Screen::of(&io::stdout());
-    if arguments.json {
+    let is_degraded = if arguments.json {
+        let (json, is_degraded) = fetch_status_json(&target)?;
         print(&json)?;
+        is_degraded
     } else {
-        print_report(&text::render(&status, None, screen.width))?;
-    }
-    Ok(if status.is_degraded() {
+        let status = fetch_status(&target)?;
+        let width = Screen::of(&io::stdout()).width;
+        print_report(&text::render(&status, None, width))?;
+        status.is_degraded()
+    };
+    Ok(if is_degraded {
         ExitCode::from(DEGRADED)
     } else {
         ExitCode::SUCCESS
@@ -43,17 +48,22 @@ fn watch(target: &AdminServer, as_json: bool) -> Result<ExitCode, ErrorReport> {
     let mut earlier: Option<(Status, Instant)> = None;
     loop {
         let screen = Screen::of(&io::stdout());
-        let shown = match (fetch_status(target), as_json) {
-            // JSON has line breaks only between its values.
-            (Ok((json, _)), true) => json.lines().map(str::trim_start).collect(),
-            (Err(error), true) => serde_json::json!({ "error": error.to_string() }).to_string(),
-            (Ok((_, status)), false) => {
-                let since = earlier.as_ref().map(|(status, at)| (status, at.elapsed()));
-                let text = text::render(&status, since, screen.width);
-                earlier = Some((status, Instant::now()));
-                frame(screen, &text)
+        let shown = if as_json {
+            match fetch_status_json(target) {
+                // JSON has line breaks only between its values.
+                Ok((json, _)) => json.lines().map(str::trim_start).collect(),
+                Err(error) => serde_json::json!({ "error": error.to_string() }).to_string(),
             }
-            (Err(error), false) => frame(screen, &format!("error: {error}; trying again\n")),
+        } else {
+            match fetch_status(target) {
+                Ok(status) => {
+                    let since = earlier.as_ref().map(|(status, at)| (status, at.elapsed()));
+                    let text = text::render(&status, since, screen.width);
+                    earlier = Some((status, Instant::now()));
+                    frame(screen, &text)
+                }
+                Err(error) => frame(screen, &format!("error: {error}; trying again\n")),
+            }
         };
         let print = if as_json { print_if_open } else { print_styled };
         if !print(&format!("{shown}\n"))? {

@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use sha2::{Digest, Sha256};
 
 use crate::file::default_scalar;
-use crate::model::{Config, Identity, ValueKey, Values};
+use crate::model::{Config, Identity, ValueKey, ValueText};
 use crate::options::{self as key, AppliedBy, Kind, SETTINGS, Setting};
 
 /// Options that may differ between nodes, and are not part of the digest. Two nodes on one host
@@ -31,40 +31,41 @@ const FORMER_DEFAULTS: [(&str, &str); 4] = [
     (key::SERVICE_TIMEOUT_SERVER.setting.path, "50s"),
 ];
 
-impl Values {
-    fn for_digest(config: &Config) -> Self {
-        let mut values = config.values.clone();
-        values.0.retain(|key, value| {
-            !NODE_SPECIFIC.contains(&key.path)
-                && !FORMER_DEFAULTS.contains(&(key.path, value.exact.as_str()))
-        });
-        values
-    }
+/// The options of one of two configurations that are compared.
+struct Compared<'a>(BTreeMap<ValueKey<'a>, ValueText<'a>>);
 
-    fn for_difference(config: &Config) -> Self {
-        let mut values = config.values.clone();
-        values.0.extend(config.effective_values.0.clone());
-        values
+impl<'a> Compared<'a> {
+    /// Leaves out the many backends that are the same in both configurations.
+    fn of(configs: [&'a Config; 2]) -> [Self; 2] {
+        let [before, after] = configs.map(|config| {
+            let options = config.values.iter();
+            let options = options.map(|(key, value)| (key.owner, key.path, key.part, value.exact));
+            options.collect::<BTreeSet<_>>()
+        });
+        let differing = before.symmetric_difference(&after);
+        let changed: BTreeSet<_> = differing.map(|(owner, ..)| *owner).collect();
+        configs.map(|config| {
+            let all = config.values.iter().chain(config.effective_values.iter());
+            let needed =
+                all.filter(|(key, _)| !key.owner.contains('/') || changed.contains(key.owner));
+            Self(needed.collect())
+        })
     }
 
     /// The names of the tables `table`: of all VIPs, all services, …
-    fn names(&self, table: &str) -> BTreeSet<&str> {
-        let is_name = |key: &&ValueKey| key.path.strip_prefix(table) == Some(".name");
-        self.0
-            .keys()
-            .filter(is_name)
-            .map(|key| key.owner.as_str())
-            .collect()
+    fn names(&self, table: &str) -> BTreeSet<&'a str> {
+        let is_name = |key: &&ValueKey<'_>| key.path.strip_prefix(table) == Some(".name");
+        self.0.keys().filter(is_name).map(|key| key.owner).collect()
     }
 
     /// The values of an option that apply to this node, where the option can have a value per node.
-    fn own(&self, option: &ValueKey, me: &Identity) -> Vec<(&str, &str)> {
+    fn own(&self, option: &ValueKey<'_>, me: &Identity) -> Vec<(&str, &str)> {
         let of_option = self
             .0
             .iter()
-            .filter(|(key, _)| (key.path, &key.owner) == (option.path, &option.owner));
+            .filter(|(key, _)| (key.path, key.owner) == (option.path, option.owner));
         let (all, named): (Vec<_>, Vec<_>) = of_option
-            .map(|(key, value)| (key.part.as_str(), value.exact.as_str()))
+            .map(|(key, value)| (key.part, value.exact))
             .partition(|(part, _)| part.is_empty());
         // An entry of `cluster.nodes` also applies if it has this node's address.
         let address = me.address.to_string();
@@ -76,15 +77,15 @@ impl Values {
     }
 
     /// The value of an option for a list of changes. That is the default if the file doesn't set it.
-    fn shown(&self, option: &ValueKey) -> String {
+    fn shown(&self, option: &ValueKey<'_>) -> String {
         let of_all_nodes = ValueKey {
-            part: String::new(),
-            ..option.clone()
+            part: "",
+            ..*option
         };
         let is_per_node = option.part != ValueKey::SERVER_CHECK;
         let inherited = || self.0.get(&of_all_nodes).filter(|_| is_per_node);
         if let Some(value) = self.0.get(option).or_else(inherited) {
-            return value.shown.clone();
+            return value.shown.to_owned();
         }
         let default = option.setting().and_then(default_scalar);
         default.map_or_else(|| "none".to_owned(), |value| value.to_string())
@@ -102,20 +103,20 @@ impl Values {
         };
         let first = ValueKey {
             path: option.path,
-            owner: name.to_owned(),
-            part: String::new(),
+            owner: name,
+            part: "",
         };
         let values: Vec<_> = self
             .0
             .range(first..)
             .take_while(|(key, _)| key.path == option.path && key.owner == name)
-            .map(|(_, value)| value.shown.as_str())
+            .map(|(_, value)| value.shown)
             .collect();
         format!(" at {}", values.join(", "))
     }
 }
 
-impl ValueKey {
+impl ValueKey<'_> {
     /// The path of the innermost table around the option: `cluster`, `vip`, `service`,
     /// `service.backend`. The owner of a backend's option is `SERVICE/BACKEND`, so the number of
     /// names is the depth of the table.
@@ -137,11 +138,11 @@ impl ValueKey {
     }
 
     /// The change of this option, such as `web/web1: weight 1 -> 5`.
-    fn describe(&self, before: &Values, after: &Values) -> String {
+    fn describe(&self, before: &Compared<'_>, after: &Compared<'_>) -> String {
         let Self { path, owner, part } = self;
         let option = if owner.is_empty() {
             (*path).to_owned()
-        } else if part == Self::SERVER_CHECK && *path == key::CHECK_COMMAND.setting.path {
+        } else if *part == Self::SERVER_CHECK && *path == key::CHECK_COMMAND.setting.path {
             format!("{owner}: test")
         } else {
             format!("{owner}: {}", &path[self.table().len() + 1..])
@@ -163,7 +164,7 @@ impl ValueKey {
         }
     }
 
-    fn needs_restart(&self, before: &Values, after: &Values, me: &Identity) -> bool {
+    fn needs_restart(&self, before: &Compared<'_>, after: &Compared<'_>, me: &Identity) -> bool {
         match self.setting().map(|setting| (setting.change, setting.kind)) {
             Some((AppliedBy::Restart, Kind::PerNode(_) | Kind::ByNode(_))) => {
                 before.own(self, me) != after.own(self, me)
@@ -195,7 +196,9 @@ pub fn digest(config: &Config) -> [u8; 32] {
                 .collect(),
         );
     }
-    let mut text = Values::for_digest(config).lines();
+    let mut text = config.values.lines(|key, exact| {
+        !NODE_SPECIFIC.contains(&key.path) && !FORMER_DEFAULTS.contains(&(key.path, exact))
+    });
     // Like an option with its default, the order by name has no line.
     for (service, names) in orders.iter().filter(|(_, names)| !names.is_sorted()) {
         writeln!(
@@ -211,11 +214,9 @@ pub fn digest(config: &Config) -> [u8; 32] {
 
 /// A short digest of `admin.listen` and `admin.socket`, which [`digest`] leaves out.
 pub fn admin_listeners_digest(config: &Config) -> String {
-    let mut values = config.values.clone();
-    values
-        .0
-        .retain(|key, _| key.path.starts_with("admin.") && NODE_SPECIFIC.contains(&key.path));
-    hex(&Sha256::digest(values.lines())[..8])
+    let lines = (config.values)
+        .lines(|key, _| key.path.starts_with("admin.") && NODE_SPECIFIC.contains(&key.path));
+    hex(&Sha256::digest(lines)[..8])
 }
 
 /// Bytes in hexadecimal.
@@ -242,8 +243,7 @@ impl Difference {
 /// Compares two configurations as the node `me` sees them. The order of tables in the file doesn't
 /// matter.
 pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference {
-    let before = &Values::for_difference(before);
-    let after = &Values::for_difference(after);
+    let [before, after] = &Compared::of([before, after]);
     let mut found = Difference::default();
     let mut in_both = BTreeMap::new();
     // Whether a named table is in both configurations. Tables that exist once always are.
@@ -271,7 +271,7 @@ pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference 
         .chain(after.0.keys())
         .collect::<BTreeSet<_>>()
     {
-        if before.0.get(key) == after.0.get(key) || !is_in_both(key.table(), &key.owner) {
+        if before.0.get(key) == after.0.get(key) || !is_in_both(key.table(), key.owner) {
             continue;
         }
         let change = key.describe(before, after);

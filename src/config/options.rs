@@ -2,10 +2,12 @@
 //! configuration digest and the report of a reload are all made from it. Code names an option by
 //! its constant, a [`Key`].
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use chinthe_core::timing::{LONGEST_HANG_TIMEOUT, SHORTEST_HANG_TIMEOUT};
@@ -52,7 +54,7 @@ pub struct Table;
 pub struct Tables;
 
 /// One option of the configuration file.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Eq)]
 pub struct Setting {
     /// Where the option is: `vip.track.weight` is the key `weight` in an entry of `track` in a
     /// `[[vip]]`.
@@ -65,6 +67,16 @@ pub struct Setting {
     pub change: AppliedBy,
     /// What it is for, in one or two sentences.
     pub meaning: &'static str,
+    /// The parts of the path before and behind its last dot. The reader asks for them very often.
+    parts: (&'static str, &'static str),
+    /// The position in [`SETTINGS`].
+    pub(crate) position: usize,
+}
+
+impl PartialEq for Setting {
+    fn eq(&self, other: &Self) -> bool {
+        self.position == other.position
+    }
 }
 
 /// How a running daemon handles a change of an option.
@@ -155,12 +167,12 @@ pub enum Kind {
 impl Setting {
     /// The key as it is written in the file: the last part of the path.
     pub fn key(&self) -> &'static str {
-        self.path.rsplit('.').next().unwrap_or(self.path)
+        self.parts.1
     }
 
     /// The path of the table that has the option; `""` is the file itself.
     pub fn table(&self) -> &'static str {
-        self.path.rsplit_once('.').map_or("", |(table, _)| table)
+        self.parts.0
     }
 
     /// An accepted value as TOML text: the default if there is one. Empty for tables with a header.
@@ -184,10 +196,14 @@ impl Setting {
 
     /// The options directly inside the table `path`, in the table's order; `""` is the file itself.
     pub fn below(path: &str) -> impl Iterator<Item = &'static Setting> + use<'_> {
-        SETTINGS
-            .iter()
-            .copied()
-            .filter(move |setting| setting.table() == path)
+        static BY_TABLE: LazyLock<BTreeMap<&str, Vec<&Setting>>> = LazyLock::new(|| {
+            let mut tables = BTreeMap::<_, Vec<_>>::new();
+            for &setting in SETTINGS {
+                tables.entry(setting.table()).or_default().push(setting);
+            }
+            tables
+        });
+        BY_TABLE.get(path).into_iter().flatten().copied()
     }
 
     /// The options that the table `path` accepts: its own, and those that it shares with another
@@ -195,6 +211,14 @@ impl Setting {
     pub(crate) fn accepted_in(path: &str) -> impl Iterator<Item = &'static Setting> + use<'_> {
         Self::below(path).chain(shared_with(path))
     }
+}
+
+const fn split_at_last_dot(path: &str) -> (&str, &str) {
+    let mut end = path.len();
+    while end > 0 && path.as_bytes()[end - 1] != b'.' {
+        end -= 1;
+    }
+    (path.split_at(end.saturating_sub(1)).0, path.split_at(end).1)
 }
 
 /// The options of `service.check` that a `[[check]]` has, too. It has rows of its own for the
@@ -261,7 +285,10 @@ macro_rules! settings {
     ($($name:ident: $type:ty = $path:literal, $kind:expr, $absent:expr, $change:expr, $meaning:literal;)*) => {
         $(#[doc = concat!("`", $path, "`")]
         pub const $name: Key<$type> =
-            Key::new(&Setting { path: $path, kind: $kind, absent: $absent, change: $change, meaning: $meaning });)*
+            Key::new(&Setting { path: $path, kind: $kind, absent: $absent, change: $change, meaning: $meaning, parts: split_at_last_dot($path), position: Position::$name as usize });)*
+
+        #[allow(non_camel_case_types, clippy::upper_case_acronyms, reason = "they are the names of the keys")]
+        enum Position { $($name),* }
 
         /// Every option, in the order of the example file.
         pub static SETTINGS: &[&Setting] = &[$($name.setting),*];

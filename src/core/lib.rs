@@ -75,8 +75,8 @@ pub use self::policy::{Candidacy, MoveRefusal, PriorityContribution, Shortage, S
 pub use self::reload_outlook::ReloadOutlook;
 pub use self::services::{
     Backend, BackendObservation, BackendReach, CheckObservation, CheckResult, Endpoint,
-    EndpointObservation, EndpointState, Health, HealthInput, Pool, PoolTarget, Pools, Service,
-    ServiceObservation, Services,
+    EndpointObservation, EndpointState, Health, HealthInput, ObservedBackends, Pool, PoolTarget,
+    Pools, Service, ServiceObservation, Services,
 };
 pub use self::vip::{CandidateObservation, Holders, VipInput, VipInstance, VipObservation, Vips};
 pub use chinthe_election::members::{

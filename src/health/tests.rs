@@ -36,7 +36,7 @@ fn target(id: BackendId, endpoint: &Endpoint, interval: Duration) -> CheckedBack
         name: ["web".into(), id.0.to_string()],
         endpoint: endpoint.clone(),
         family: chinthe_config::Family::Any,
-        check,
+        check: Arc::new(check),
         strict_weight: None,
     }
 }
@@ -157,7 +157,7 @@ async fn a_requested_check_that_times_out_adds_no_failure_before_the_interval_is
     let (_sockets, silent) = silent_port();
     let interval = 500 * MILLISECOND;
     let mut target = target(ONE, &Endpoint::Address(silent), interval);
-    target.check.timeout = interval;
+    Arc::make_mut(&mut target.check).timeout = interval;
     let (health, mut reports) = start(vec![target]);
     let first = next(&mut reports).await;
     health.check_now(ONE);
@@ -179,7 +179,7 @@ async fn a_requested_check_that_fails_is_repeated_before_the_interval_is_over() 
         })
     });
     let mut target = target(ONE, &endpoint, HOUR);
-    target.check.kind = HealthCheckKind::Talk {
+    Arc::make_mut(&mut target.check).kind = HealthCheckKind::Talk {
         tls: false,
         protocol: Protocol::Redis,
     };
@@ -304,7 +304,7 @@ fn silent_port() -> (impl Sized, SocketAddr) {
 async fn a_backend_that_does_not_answer_in_time_is_a_failure() {
     let (_sockets, address) = silent_port();
     let mut target = target(ONE, &Endpoint::Address(address), HOUR);
-    target.check.timeout = Duration::from_millis(100);
+    Arc::make_mut(&mut target.check).timeout = Duration::from_millis(100);
     let (_health, mut reports) = start(vec![target]);
     assert_eq!(next(&mut reports).await.outcome, Err(CheckFailure::Timeout));
 }
@@ -314,12 +314,12 @@ async fn the_connect_and_the_answer_each_have_their_own_time() {
     const SHORT: Duration = Duration::from_millis(300);
     let outcome = async |endpoint: &Endpoint, connect_timeout, timeout| {
         let mut target = target(ONE, endpoint, HOUR);
-        target.check.kind = HealthCheckKind::Talk {
+        Arc::make_mut(&mut target.check).kind = HealthCheckKind::Talk {
             tls: false,
             protocol: Protocol::Redis,
         };
-        target.check.connect_timeout = Some(connect_timeout);
-        target.check.timeout = timeout;
+        Arc::make_mut(&mut target.check).connect_timeout = Some(connect_timeout);
+        Arc::make_mut(&mut target.check).timeout = timeout;
         let (_health, mut reports) = start(vec![target]);
         next(&mut reports).await.outcome.map(drop)
     };
@@ -395,7 +395,7 @@ async fn a_backend_with_other_settings_is_checked_at_once() {
 async fn a_backend_that_is_down_is_checked_after_its_own_interval() {
     let (_socket, closed) = closed_port();
     let mut target = target(ONE, &Endpoint::Address(closed), MILLISECOND);
-    target.check.interval_down = Duration::from_millis(50);
+    Arc::make_mut(&mut target.check).interval_down = Duration::from_millis(50);
     let (health, mut reports) = start(vec![target]);
     health.set_down(ONE, vec![Some(closed)]);
     next(&mut reports).await;
@@ -411,8 +411,8 @@ async fn a_backend_that_is_down_is_checked_after_its_own_interval() {
 async fn a_backend_that_is_coming_up_is_checked_after_the_fast_interval() {
     let (socket, address) = closed_port();
     let mut target = target(ONE, &Endpoint::Address(address), Duration::from_secs(3600));
-    target.check.interval_down = MILLISECOND;
-    target.check.interval_fast = MILLISECOND;
+    Arc::make_mut(&mut target.check).interval_down = MILLISECOND;
+    Arc::make_mut(&mut target.check).interval_fast = MILLISECOND;
     let (health, mut reports) = start(vec![target]);
     assert!(next(&mut reports).await.outcome.is_err());
     health.set_down(ONE, vec![Some(address)]);
@@ -430,7 +430,8 @@ async fn a_command_gets_each_documented_variable() {
         "$HAPROXY_PROXY_NAME $HAPROXY_SERVER_NAME $HAPROXY_SERVER_ADDR $HAPROXY_SERVER_PORT",
     ] {
         let script = format!("test \"{variables}\" = 'web 2 192.0.2.7 81'");
-        target.check.kind = HealthCheckKind::Exec(vec!["/bin/sh".into(), "-c".into(), script]);
+        Arc::make_mut(&mut target.check).kind =
+            HealthCheckKind::Exec(vec!["/bin/sh".into(), "-c".into(), script]);
         let outcome = target.run_check(address, None).await;
         assert_eq!(outcome.err(), None, "{variables}");
     }

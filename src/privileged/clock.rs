@@ -1,5 +1,5 @@
 //! Support for time-critical work: the monotonic clock, real-time priorities and locked memory for
-//! the guard process and the daemon's control loop.
+//! the guard process and the daemon's control loop. It also returns free memory to the kernel.
 
 use std::io;
 
@@ -49,6 +49,18 @@ pub fn lock_memory() -> io::Result<()> {
     Ok(mlockall(
         MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT,
     )?)
+}
+
+/// Lets the C library return large blocks to the kernel when they are freed. By default it keeps
+/// as much as the largest answer has needed, which is tens of megabytes.
+#[allow(unsafe_code)]
+pub fn limit_free_memory() {
+    // SAFETY: the calls only set numbers of the allocator.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 4 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 4 << 20);
+    }
 }
 
 /// Returns the free pages of the heap to the kernel. Parsing a large configuration leaves more of

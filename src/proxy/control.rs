@@ -15,7 +15,10 @@ use crate::clients::refusals::Refusal;
 use crate::context::admission::NodeLimits;
 use crate::context::service_table::{Reservation, ServiceTable};
 use crate::context::{AcceptedClient, WorkerConfig, WorkerContext, WorkerShared};
-use crate::counters::totals::{Counters, Forwarded, ServiceCounters, ServiceLoad, Traffic};
+use crate::counters::totals::{
+    BackendCounters, Counters, Forwarded, ServiceCounters, ServiceLoad, Traffic,
+};
+use crate::counters::worker::WorkerCounters;
 use crate::limits::descriptors::DescriptorBudget;
 use crate::model::clock::now;
 use crate::model::plan::{MovedService, Plan, ServiceIndex};
@@ -348,15 +351,49 @@ impl Proxy {
 
     /// All counters since the start, summed over the workers.
     pub fn counters(&self) -> Counters {
-        self.sum_counters(true)
+        self.sum_counters(|worker| worker.backend_ids().collect())
+    }
+
+    /// The same, but [`Counters::backends`] has only the selected ones.
+    pub fn counters_of(&self, mut selected: Vec<BackendId>) -> Counters {
+        self.sum_counters(|worker| {
+            selected.retain(|id| worker.backend(*id).is_some());
+            selected
+        })
+    }
+
+    /// `select` chooses among the backends of one worker. All workers have the same ones.
+    fn sum_counters(&self, select: impl FnOnce(&WorkerCounters) -> Vec<BackendId>) -> Counters {
+        let mut sum = self.sum_services();
+        let table = self.service_table();
+        let selected = table.counters.first().map(|worker| select(worker));
+        let selected = selected.into_iter().flatten();
+        sum.backends = selected
+            .map(|id| (id, BackendCounters::default()))
+            .collect();
+        for counters in &table.counters {
+            counters.add_backends_to(&mut sum.backends);
+        }
+        sum.unanswered_streaks = table.unanswered_streaks().collect();
+        sum.addresses = table
+            .traffic()
+            .filter(|(_, traffic)| *traffic != Traffic::default())
+            .collect();
+        sum.full_endpoints = table.pools.full_endpoints().collect();
+        for (backend, open) in table.open_connections() {
+            if let Some(counters) = sum.backends.get_mut(&backend) {
+                counters.active += open as u64;
+            }
+        }
+        self.add_forwarded(sum)
     }
 
     /// The counters of the services alone. This takes no time for each backend.
     pub fn service_counters(&self) -> BTreeMap<ServiceId, ServiceCounters> {
-        self.sum_counters(false).services
+        self.add_forwarded(self.sum_services()).services
     }
 
-    fn sum_counters(&self, has_backends: bool) -> Counters {
+    fn sum_services(&self) -> Counters {
         let mut sum = Counters {
             loads: self.loads(),
             workers: self.workers.len() as u64,
@@ -368,24 +405,12 @@ impl Proxy {
             sum.accept_pauses += worker.shared.accept_pauses.get();
             sum.shortages += worker.shared.shortages.get();
             sum.cut += worker.shared.cut.get();
-            counters.add_to(&mut sum, table.ids(), has_backends);
+            counters.add_services_to(&mut sum, table.ids());
         }
-        if has_backends {
-            let unanswered = table.unanswered_streaks();
-            sum.unanswered_streaks = unanswered
-                .filter_map(|(endpoint, streak)| Some((endpoint, streak.get()?)))
-                .collect();
-            sum.addresses = table
-                .traffic()
-                .filter(|(_, traffic)| *traffic != Traffic::default())
-                .collect();
-            sum.full_endpoints = table.pools.full_endpoints().collect();
-            for (backend, open) in table.open_connections() {
-                if let Some(counters) = sum.backends.get_mut(&backend) {
-                    counters.active += open as u64;
-                }
-            }
-        }
+        sum
+    }
+
+    fn add_forwarded(&self, mut sum: Counters) -> Counters {
         self.forwarded
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

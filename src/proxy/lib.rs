@@ -93,7 +93,6 @@ pub use counters::totals::{
     Counters, FIRST_BYTE_BOUNDS, Forwarded, Histogram, QUEUE_DURATION_BOUNDS, ServiceCounters,
     ServiceLoad, Traffic,
 };
-pub use counters::unanswered::UnansweredStreak;
 pub use handover::{HANDOVER_FORMAT, receive_connections, send_connections};
 pub use limits::descriptors::{
     DescriptorBudget, count_workers, grow_descriptor_table, raise_open_files_limit,
@@ -106,6 +105,7 @@ pub use model::record::{
 };
 pub use model::report::{ConnectFailure, ProxyReport, Rejection};
 pub use model::source::{Source, SourceLimits};
+pub use model::unanswered::UnansweredStreak;
 pub use socket::listener::{
     check_congestion_control, check_port_is_free, listen, listen_udp, prepare_listener,
 };

@@ -13,7 +13,14 @@ pub fn printable(text: &str) -> String {
 
 /// Like [`printable`], but line feeds and tabs stay.
 pub fn printable_lines(text: &str) -> String {
-    escape(text, |c| is_control(c) && !matches!(c, '\n' | '\t'))
+    // A large status is one line of ASCII.
+    let plain = text.bytes().take_while(|byte| matches!(byte, b' '..=b'~'));
+    let (plain, rest) = text.split_at(plain.count());
+    [
+        plain,
+        &escape(rest, |c| is_control(c) && !matches!(c, '\n' | '\t')),
+    ]
+    .concat()
 }
 
 pub(super) fn escape(text: &str, is_escaped: impl Fn(char) -> bool) -> String {

@@ -139,9 +139,7 @@ impl Section {
             "`{}` is in another table",
             setting.path
         );
-        self.entries
-            .iter()
-            .find(|entry| entry.setting.path == setting.path)
+        self.entries.iter().find(|entry| entry.setting == setting)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::fmt::{self, Display};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -9,7 +10,7 @@ use toml::de::DeValue;
 
 use crate::errors::{Failure, did_you_mean, shown};
 use crate::model::{Destination, Endpoint, Ports, VipAddress};
-use crate::options::{Absent, Kind, NEVER, Setting};
+use crate::options::{Absent, Kind, NEVER, SETTINGS, Setting};
 
 /// The longest name: as long as a DNS label (RFC 1035).
 const LONGEST_NAME: usize = 63;
@@ -659,8 +660,13 @@ pub(crate) fn parse_scalar(kind: Kind, text: &str) -> Option<Scalar> {
 /// The default of an option, for all nodes if it has a value per node. A test checks that every
 /// default can be read.
 pub(crate) fn default_scalar(setting: &Setting) -> Option<Scalar> {
-    match (setting.absent, setting.kind) {
-        (Absent::Default(text), Kind::PerNode(&kind) | kind) => parse_scalar(kind, text),
-        (Absent::Required(_) | Absent::Optional(_) | Absent::Commented(_), _) => None,
-    }
+    // Each of 10,000 backends has several defaults.
+    static DEFAULTS: LazyLock<Vec<Option<Scalar>>> = LazyLock::new(|| {
+        let read = |setting: &&Setting| match (setting.absent, setting.kind) {
+            (Absent::Default(text), Kind::PerNode(&kind) | kind) => parse_scalar(kind, text),
+            (Absent::Required(_) | Absent::Optional(_) | Absent::Commented(_), _) => None,
+        };
+        SETTINGS.iter().map(read).collect()
+    });
+    DEFAULTS[setting.position].clone()
 }

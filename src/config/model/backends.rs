@@ -1,5 +1,6 @@
 //! `[[service.backend]]`: a server of a service.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_core::{BackendAddress, BackendId, BackendSettings, ProxyHeader};
@@ -27,8 +28,8 @@ pub struct Backend {
     pub max_connections: Option<usize>,
     /// The header that tells the backend the client's address.
     pub proxy_header: Option<ProxyHeader>,
-    /// The backend's health check.
-    pub check: HealthCheck,
+    /// The backend's health check. Most backends share that of their service.
+    pub check: Arc<HealthCheck>,
 }
 
 impl Backend {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use chinthe_core::path_checks::listening_addresses_at;
 use chinthe_core::{CheckId, PriorityContribution, ServiceId, Tracked, Weight};
@@ -136,7 +137,7 @@ impl Config {
             .filter(|service| service.forward == Forward::Kernel)
     }
 
-    /// The TLS options of all checks.
+    /// The TLS options of the checks, at least of those that name a file.
     pub fn tls_of_checks(&mut self) -> impl Iterator<Item = &mut TlsOptions> {
         let of_checks = self
             .checks
@@ -149,8 +150,10 @@ impl Config {
             .services
             .iter_mut()
             .flat_map(|service| &mut service.backends);
+        // The others go on sharing their checks.
+        let with_files = backends.filter(|backend| backend.check.tls.files().next().is_some());
         of_checks
-            .chain(backends.map(|backend| &mut backend.check))
+            .chain(with_files.map(|backend| Arc::make_mut(&mut backend.check)))
             .map(|check| &mut check.tls)
     }
 

@@ -1,5 +1,7 @@
 //! Reads the backends of a service.
 
+use std::sync::Arc;
+
 use chinthe_wire::backend_id;
 
 use super::health_check;
@@ -16,7 +18,11 @@ pub(super) fn backends(service: &Section, findings: &mut Findings<'_>) -> Vec<Ba
         || sections
             .iter()
             .any(|backend| !backend.has(key::SERVICE_BACKEND_CHECK));
-    let common = health_check::of_backend(service, None, is_used, findings);
+    let mut common = health_check::of_backend(service, None, is_used, findings);
+    if common.has_header_of_backend {
+        common.proxy_header = service.get(key::SERVICE_SEND_PROXY);
+    }
+    let common = Arc::new(common);
     unique_names("backend", sections, key::SERVICE_BACKEND_NAME, findings);
     sections
         .iter()
@@ -27,22 +33,22 @@ pub(super) fn backends(service: &Section, findings: &mut Findings<'_>) -> Vec<Ba
 fn read_backend(
     backend: &Section,
     service: &Section,
-    common: &HealthCheck,
+    common: &Arc<HealthCheck>,
     findings: &mut Findings<'_>,
 ) -> Backend {
     let own = backend
         .has(key::SERVICE_BACKEND_CHECK)
         .then(|| backend.section(key::SERVICE_BACKEND_CHECK));
     let mut check = if own.is_some() {
-        health_check::of_backend(service, own, true, findings)
+        Arc::new(health_check::of_backend(service, own, true, findings))
     } else {
-        common.clone()
+        Arc::clone(common)
     };
     let proxy_header = backend
         .get(key::SERVICE_BACKEND_SEND_PROXY)
         .or(service.get(key::SERVICE_SEND_PROXY));
-    if check.has_header_of_backend {
-        check.proxy_header = proxy_header;
+    if check.has_header_of_backend && check.proxy_header != proxy_header {
+        Arc::make_mut(&mut check).proxy_header = proxy_header;
     }
     let family = backend.get(key::SERVICE_BACKEND_FAMILY);
     let address = backend.get_at(key::SERVICE_BACKEND_ADDRESS);

@@ -579,7 +579,7 @@ mod tests {
         Ok(config.services[0]
             .backends
             .iter()
-            .map(|backend| backend.check.clone())
+            .map(|backend| (*backend.check).clone())
             .collect())
     }
 

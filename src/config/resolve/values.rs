@@ -23,6 +23,9 @@ const PUBLIC_TEXTS: [&Setting; 10] = [
     key::SERVICE_CHECK_STEPS_EXPECT_STATUS.setting,
 ];
 
+/// The exact text of a value, and the shown one if that differs.
+type Texts = (String, Option<String>);
+
 /// Collects the options of the whole file.
 pub(super) fn collect(file: &Section) -> Values {
     let mut values = Values::default();
@@ -123,54 +126,38 @@ fn add_section(values: &mut Values, section: &Section, owner: &str) {
     }
 }
 
-fn add(values: &mut Values, setting: &'static Setting, owner: &str, part: &str, text: ValueText) {
+fn add(values: &mut Values, setting: &'static Setting, owner: &str, part: &str, texts: Texts) {
+    let (exact, shown) = texts;
     if setting == key::VIP_ADDRESS.setting || setting == key::VIP_ADDRESSES.setting {
         // One concept with two spellings.
-        for address in text.exact.lines() {
-            let (ip, prefix) = address.split_once('/').unwrap_or((address, ""));
-            let key = ValueKey {
-                path: key::VIP_ADDRESS.setting.path,
-                owner: owner.into(),
-                part: ip.into(),
-            };
-            let value = ValueText {
-                exact: prefix.to_owned(),
-                shown: address.to_owned(),
-            };
-            values.0.insert(key, value);
+        let path = key::VIP_ADDRESS.setting.path;
+        for shown in exact.lines() {
+            let (part, exact) = shown.split_once('/').unwrap_or((shown, ""));
+            values.add(ValueKey { path, owner, part }, ValueText { exact, shown });
         }
         return;
     }
-    values.0.insert(
-        ValueKey {
-            path: setting.path,
-            owner: owner.into(),
-            part: part.into(),
-        },
-        text,
-    );
+    let (path, exact) = (setting.path, exact.as_str());
+    let shown = shown.as_deref().unwrap_or(exact);
+    values.add(ValueKey { path, owner, part }, ValueText { exact, shown });
 }
 
-fn plain(text: String) -> ValueText {
-    ValueText {
-        shown: text.clone(),
-        exact: text,
-    }
+const fn plain(text: String) -> Texts {
+    (text, None)
 }
 
-fn of_entry(entry: &Entry) -> ValueText {
-    ValueText {
-        exact: text(&entry.value),
-        shown: shown(entry),
-    }
+fn of_entry(entry: &Entry) -> Texts {
+    let exact = text(&entry.value);
+    let is_plain = matches!(entry.value, Value::Scalar(_))
+        && entry.setting.kind != Kind::Text
+        && !exact.is_empty();
+    (exact, (!is_plain).then(|| shown(entry)))
 }
 
 /// Several options as one value.
-fn of_entries(entries: Vec<&Entry>) -> ValueText {
-    ValueText {
-        exact: entries.iter().copied().map(line).collect(),
-        shown: shown_table(entries),
-    }
+fn of_entries(entries: Vec<&Entry>) -> Texts {
+    let exact = entries.iter().copied().map(line).collect();
+    (exact, Some(shown_table(entries)))
 }
 
 /// A value on one line, unless it can be secret.
@@ -217,7 +204,10 @@ fn text(value: &Value) -> String {
             let texts: Vec<String> = list.iter().map(|item| item.value.to_string()).collect();
             texts.join("\n")
         }
-        Value::Sections(rows) => rows.iter().map(|row| collect(row).lines()).collect(),
+        Value::Sections(rows) => rows
+            .iter()
+            .map(|row| collect(row).lines(|_, _| true))
+            .collect(),
         Value::Section(_) | Value::Nodes { .. } => String::new(),
     }
 }

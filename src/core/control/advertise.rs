@@ -50,6 +50,8 @@ pub(super) struct Advertiser {
     pub(super) broadcast_sequence: u64,
     /// When the next regular advertisement is due.
     advertise_at: Time,
+    /// The next regular advertisement follows a holder's, which has just arrived.
+    follows_holder: bool,
     /// A beacon has to be sent as soon as one is allowed. With a long interval, the fence would
     /// close before the next regular one.
     owes_beacon: bool,
@@ -107,7 +109,7 @@ impl Advertiser {
 
     /// Whether an advertisement leaves in this round.
     pub(super) fn is_due(&self, now: Time, effects: &Effects) -> bool {
-        effects.advertise_now || now >= self.advertise_at
+        effects.advertise_now || self.follows_holder || now >= self.advertise_at
     }
 
     /// Advertises the id of the guard that may resign for this node from now on.
@@ -153,9 +155,9 @@ impl Advertiser {
     ) {
         self.holder_seen_at = Some(now);
         let nearly_due = now + node.timing.interval * (WAIT_FOR_HOLDER + EARLY_WITH_HOLDER) / 10;
-        if self.advertises_right_after_holder(node, vips, now) && self.advertise_at <= nearly_due {
-            self.advertise_at = self.advertise_at.min(now);
-        }
+        // The time of the round's decision is earlier than `now`. A deadline would need another round.
+        self.follows_holder |=
+            self.advertises_right_after_holder(node, vips, now) && self.advertise_at <= nearly_due;
     }
 
     /// Whether this backup sends its advertisements right after the holder's. It doesn't in a large
@@ -182,6 +184,9 @@ impl Advertiser {
         now: Time,
         effects: &mut Effects,
     ) {
+        if std::mem::take(&mut self.follows_holder) {
+            self.advertise_at = self.advertise_at.min(now);
+        }
         let is_due = std::mem::take(&mut effects.advertise_now)
             || now >= self.advertise_at
             || (self.owes_beacon && may_send_beacon(node, vips, now));

@@ -42,7 +42,7 @@ use crate::overrides::OverrideSchedule;
 use crate::path_check_plan::PathCheckPlan;
 use crate::path_checks::PathCheckResults;
 use crate::policy::SuccessionOrder;
-use crate::services::Services;
+use crate::services::{ObservedBackends, Services};
 use crate::vip::{Holders, Surroundings, VipInstance, Vips};
 use crate::waiting_clients::PeerConnectionLists;
 use chinthe_election::members::{Member, Members, Roster};
@@ -352,12 +352,19 @@ impl Core {
     /// Describes all parts. That takes time for each backend, so the reports call it on a copy of
     /// the core, outside the control loop.
     pub fn observe(&self, now: Time) -> Observation {
+        self.observe_again(now, &mut ObservedBackends::default())
+    }
+
+    /// The same, but it takes no time for the services that have not changed since `earlier`.
+    pub fn observe_again(&self, now: Time, earlier: &mut ObservedBackends) -> Observation {
         let Self { node, vips, .. } = self;
         Observation {
             node: node.observe(),
             cluster: node.observe_cluster(now),
             vips: vips.observe(&self.node_order(now), &node.context(now)),
-            services: node.services.observe(node.settings.me, node.peers(now)),
+            services: node
+                .services
+                .observe(node.settings.me, node.peers(now), earlier),
             checks: node.services.observe_checks(),
             paths: node.paths.observe(),
             limits: self.limits.observe(&node.services),

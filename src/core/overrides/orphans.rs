@@ -143,7 +143,8 @@ fn is_on_larger_side_of_partition(node: &NodeState, now: Time) -> bool {
 pub(super) struct KnownTargets<'a> {
     node: &'a NodeState,
     vips: &'a [VipInstance],
-    /// The name of each backend with that of its service. Built at the first question about a backend.
+    /// The name of each backend that an override names, with that of its service. Built at the first
+    /// question about a backend.
     backends: OnceCell<BTreeSet<(&'a str, &'a str)>>,
 }
 
@@ -156,6 +157,7 @@ impl<'a> KnownTargets<'a> {
         }
     }
 
+    /// `target` has to be one of the node's overrides.
     pub(super) fn contains(&self, target: &OverrideTarget) -> bool {
         let NodeState {
             settings, roster, ..
@@ -192,8 +194,11 @@ impl<'a> KnownTargets<'a> {
     fn backends(&self) -> &BTreeSet<(&'a str, &'a str)> {
         self.backends.get_or_init(|| {
             let settings = &self.node.settings;
+            let named = self.node.overrides.named_backends();
             let enabled = settings.services.iter().flat_map(|service| {
-                (service.backends.iter()).map(|backend| (&*backend.name, &*service.name))
+                let is_named = named.in_service(&service.name);
+                let all = service.backends.iter().map(|backend| &*backend.name);
+                (all.filter(move |name| is_named(name))).map(|name| (name, &*service.name))
             });
             let disabled = settings.disabled_backends.iter();
             let disabled = disabled.map(|(service, backend)| (&**backend, &**service));

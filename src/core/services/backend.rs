@@ -352,6 +352,15 @@ impl Backend {
         self.endpoints.iter().any(|one| one.has_passed_since(time))
     }
 
+    /// What operators have set: the state, the weight, and both for single addresses.
+    pub(super) fn overrides(&self) -> (AdminState, Option<u16>, &AddressOverrides) {
+        (self.admin, self.weight, &self.address_overrides)
+    }
+
+    pub(super) fn has_override(&self) -> bool {
+        self.overrides() != (AdminState::Ready, None, &AddressOverrides::new())
+    }
+
     /// Applies the state (ready, drain or maint) and the weight that operators have set for the
     /// backend. Returns the effect, or `None` if both are the same as before.
     pub(super) fn apply_override(

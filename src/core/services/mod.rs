@@ -22,7 +22,7 @@ pub use self::endpoint::Endpoint;
 pub use self::health::{CheckResult, Health};
 pub use self::input::HealthInput;
 pub use self::observation::{
-    BackendObservation, CheckObservation, EndpointObservation, ServiceObservation,
+    BackendObservation, CheckObservation, EndpointObservation, ObservedBackends, ServiceObservation,
 };
 pub use self::pool::{EndpointState, Pool, PoolTarget, Pools};
 pub use self::reach::BackendReach;
@@ -30,7 +30,7 @@ pub(crate) use self::reach::Peers;
 pub use self::set::Services;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -66,6 +66,8 @@ pub struct Service {
     backends: Arc<Vec<Backend>>,
     #[serde(skip)]
     tally: BackendStateTally,
+    #[serde(skip)]
+    pool: OnceLock<Arc<Pool>>,
     #[serde(skip)]
     check_interval: Duration,
     #[serde(skip)]
@@ -143,6 +145,7 @@ impl Service {
             .max()
             .unwrap_or_default();
         self.backends = Arc::new(backends);
+        self.pool.take();
         self.recount_backend_states();
     }
 
@@ -154,9 +157,10 @@ impl Service {
     }
 
     /// Changes the backend at `position`. Every change has to use this function, which keeps the
-    /// service's counts of backends (`tally`) up to date.
+    /// service's counts of backends (`tally`) and its pool up to date.
     fn change_backend<T>(&mut self, position: usize, change: impl FnOnce(&mut Backend) -> T) -> T {
         let backend = &mut Arc::make_mut(&mut self.backends)[position];
+        self.pool.take();
         let was_usable = self.tally.usable > 0;
         self.tally.remove(backend);
         let result = change(backend);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
 
 use super::{Backend, BackendReach, CheckResult, Endpoint, Peers, Pool, Service, Services};
 use crate::model::{
@@ -22,9 +23,9 @@ pub struct ServiceObservation {
     /// Each backend has been checked since the start, or since the network has returned.
     pub is_sweep_complete: bool,
     /// The backends that get the new clients.
-    pub pool: Pool,
+    pub pool: Arc<Pool>,
     /// The backends, in the order of the configuration file.
-    pub backends: Vec<BackendObservation>,
+    pub backends: Arc<[BackendObservation]>,
     /// Whether a backend is up for each member that has a result.
     pub has_backend_up_for: BTreeMap<MemberId, bool>,
     /// How many backends this node has lost, and each member that has lost any.
@@ -105,9 +106,64 @@ pub struct CheckObservation {
     pub failure: Option<CommandFailure>,
 }
 
+/// The backends of the latest observation. The next one shares those of each unchanged service.
+#[derive(Debug, Default)]
+pub struct ObservedBackends {
+    /// The running members, each with the backends that it has lost.
+    members: Vec<(MemberId, Option<BackendSet>)>,
+    services: BTreeMap<ServiceId, ObservedService>,
+}
+
+#[derive(Debug)]
+struct ObservedService {
+    /// While this refers to the list, each change of a backend moves the list to another address.
+    source: Weak<Vec<Backend>>,
+    pool: Arc<Pool>,
+    backends: Arc<[BackendObservation]>,
+}
+
+impl ObservedService {
+    fn still_describes(&self, service: &Service) -> bool {
+        // The failed connects of an avoided address expire with time alone.
+        self.source.as_ptr() == Arc::as_ptr(&service.backends) && self.pool.avoided.is_empty()
+    }
+}
+
+impl ObservedBackends {
+    fn update(&mut self, services: &Services, me: MemberId, peers: Peers<'_>) {
+        let running = peers.members.alive_or_suspect(peers.now);
+        let members = running.map(|(id, _)| (id, peers.lost_backends_of(id).cloned()));
+        let members: Vec<_> = members.collect();
+        let mut before = std::mem::take(&mut self.services);
+        if members != self.members {
+            self.members = members;
+            before.clear();
+        }
+        for service in services {
+            let observe = || ObservedService {
+                source: Arc::downgrade(&service.backends),
+                pool: services.pool(service.id()).unwrap_or_default(),
+                backends: (0..service.backends.len())
+                    .map(|position| observe_backend(service, position, me, peers))
+                    .collect(),
+            };
+            let earlier = before.remove(&service.id());
+            let earlier = earlier.filter(|earlier| earlier.still_describes(service));
+            self.services
+                .insert(service.id(), earlier.unwrap_or_else(observe));
+        }
+    }
+}
+
 impl Services {
     /// Describes each service, in the order of the configuration file.
-    pub(crate) fn observe(&self, me: MemberId, peers: Peers<'_>) -> Vec<ServiceObservation> {
+    pub(crate) fn observe(
+        &self,
+        me: MemberId,
+        peers: Peers<'_>,
+        observed: &mut ObservedBackends,
+    ) -> Vec<ServiceObservation> {
+        observed.update(self, me, peers);
         let observe = |service: &Service| {
             let members = || peers.members.iter();
             let is_up = |(id, _)| Some((id, service.has_backend_up_for(id)?));
@@ -115,16 +171,14 @@ impl Services {
                 member.advertisement().extension.lost_backends != BackendSet::default()
             });
             let reach = with_losses.map(|(id, _)| (id, service.backend_reach_of(id, peers)));
-            let backends = 0..service.backends().len();
+            let ObservedService { pool, backends, .. } = &observed.services[&service.id()];
             ServiceObservation {
                 id: service.id(),
                 is_healthy: service.is_healthy(),
                 is_listening: service.is_listening(),
                 is_sweep_complete: service.is_sweep_complete(),
-                pool: self.pool(service.id()).unwrap_or_default(),
-                backends: backends
-                    .map(|position| observe_backend(service, position, me, peers))
-                    .collect(),
+                pool: Arc::clone(pool),
+                backends: Arc::clone(backends),
                 has_backend_up_for: members().filter_map(is_up).collect(),
                 reach: reach.chain([(me, service.backend_reach())]).collect(),
             }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,8 @@ use crate::model::{
 const UNRESOLVED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// The backends that may receive new connections, per service. A service without an entry has none.
-pub type Pools = BTreeMap<ServiceId, Pool>;
+/// The pool of an unchanged service is shared with the earlier ones.
+pub type Pools = BTreeMap<ServiceId, Arc<Pool>>;
 
 /// The backends that may receive new connections of one service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -221,6 +223,11 @@ impl PoolTarget {
 }
 
 impl Service {
+    /// The pool, which is built once after each change of a backend.
+    pub(super) fn pool(&self, settings: &ServiceSettings) -> Arc<Pool> {
+        Arc::clone(self.pool.get_or_init(|| self.build_pool(settings).into()))
+    }
+
     /// The groups of backends that get clients together, in the order of their use: first all
     /// regular backends, and then each backup on its own.
     fn backend_groups_in_failover_order(&self) -> impl Iterator<Item = Vec<&Backend>> {

@@ -44,7 +44,7 @@ pub(crate) struct Peers<'a> {
     pub(crate) now: Time,
 }
 
-impl Peers<'_> {
+impl<'a> Peers<'a> {
     /// Whether another running node has this verdict on a backend.
     fn has_node_with_verdict(self, backend: &Backend, verdict: Verdict) -> bool {
         let mut running = self.members.alive_or_suspect(self.now);
@@ -69,11 +69,13 @@ impl Peers<'_> {
         service: &Service,
         position: usize,
     ) -> bool {
-        self.members.get(member).is_some_and(|member| {
-            let theirs = member.advertisement();
-            let lost = &theirs.extension.lost_backends;
-            theirs.config == self.file && lost.contains(service.id, position)
-        })
+        (self.lost_backends_of(member)).is_some_and(|lost| lost.contains(service.id, position))
+    }
+
+    /// The backends that `member` advertises as lost. `None` if it has another file.
+    pub(super) fn lost_backends_of(self, member: MemberId) -> Option<&'a BackendSet> {
+        let theirs = self.members.get(member)?.advertisement();
+        (theirs.config == self.file).then_some(&theirs.extension.lost_backends)
     }
 }
 

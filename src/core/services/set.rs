@@ -508,31 +508,36 @@ impl Services {
         now: Time,
         effects: &mut Effects,
     ) {
+        let named = overrides.named_backends();
         for service in &mut self.list {
-            let name = service.name.clone();
-            service.change_backends(|backend| {
+            let is_named = named.in_service(&service.name);
+            for position in 0..service.backends.len() {
+                let backend = &service.backends[position];
+                if !backend.has_override() && !is_named(backend.name()) {
+                    continue;
+                }
+                let id = backend.id();
                 let (admin, weight) =
-                    overrides.backend_state_and_weight(&name, backend.name(), now);
-                let of_backend = backend.apply_override(admin, weight, self.me);
+                    overrides.backend_state_and_weight(&service.name, backend.name(), now);
                 let addresses = if backend.has_dns_name() {
-                    overrides.of_addresses(&name, backend.name(), now)
+                    overrides.of_addresses(&service.name, backend.name(), now)
                 } else {
                     AddressOverrides::new()
                 };
-                let Some(change) =
-                    of_backend.max(backend.apply_address_overrides(addresses, self.me))
-                else {
-                    return;
-                };
-                effects.push(Output::PoolsChanged);
-                if change != AdminChange::Pools {
-                    let pause = change == AdminChange::PauseChecks;
-                    effects.push(Output::PauseHealthChecks {
-                        backend: backend.id(),
-                        pause,
-                    });
+                // The service would lose its pool also by a change that changes nothing.
+                if backend.overrides() == (admin, weight, &addresses) {
+                    continue;
                 }
-            });
+                let change = service.change_backend(position, |backend| {
+                    let of_backend = backend.apply_override(admin, weight, self.me);
+                    of_backend.max(backend.apply_address_overrides(addresses, self.me))
+                });
+                effects.push(Output::PoolsChanged);
+                if change > Some(AdminChange::Pools) {
+                    let pause = change == Some(AdminChange::PauseChecks);
+                    effects.push(Output::PauseHealthChecks { backend: id, pause });
+                }
+            }
         }
     }
 
@@ -607,14 +612,14 @@ impl Services {
     pub fn pools(&self) -> Pools {
         let services = self.list.iter().zip(self.settings.iter());
         services
-            .map(|(service, settings)| (settings.id, service.build_pool(settings)))
+            .map(|(service, settings)| (settings.id, service.pool(settings)))
             .collect()
     }
 
     /// The backends that get the new clients of one service.
-    pub fn pool(&self, id: ServiceId) -> Option<Pool> {
+    pub fn pool(&self, id: ServiceId) -> Option<Arc<Pool>> {
         let position = *self.positions.services.get(&id)?;
-        Some(self.list[position].build_pool(&self.settings[position]))
+        Some(self.list[position].pool(&self.settings[position]))
     }
 
     /// The service with this id.

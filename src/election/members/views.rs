@@ -1,49 +1,57 @@
 //! The results of the members' health checks of one backend.
 
-use std::collections::BTreeMap;
-
 use crate::model::{MemberId, Verdict};
 
 /// The health of one backend (up, down or unknown), as each member's own checks have found it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberVerdicts {
-    verdicts: BTreeMap<MemberId, Verdict>,
+    /// Ordered by member. Each backend has this list, and a map would take three times the memory.
+    verdicts: Vec<(MemberId, Verdict)>,
 }
 
 impl MemberVerdicts {
     /// Stores the result of a member's health checks of the backend.
     pub fn set_verdict(&mut self, member: MemberId, verdict: Verdict) {
-        self.verdicts.insert(member, verdict);
+        match self.position(member) {
+            Ok(at) => self.verdicts[at].1 = verdict,
+            Err(at) => {
+                self.verdicts.reserve_exact(1);
+                self.verdicts.insert(at, (member, verdict));
+            }
+        }
+    }
+
+    fn position(&self, member: MemberId) -> Result<usize, usize> {
+        self.verdicts.binary_search_by_key(&member, |(id, _)| *id)
     }
 
     /// Removes the result of a member's health checks of the backend.
     pub fn remove(&mut self, member: MemberId) {
-        self.verdicts.remove(&member);
+        self.verdicts.retain(|(id, _)| *id != member);
     }
 
     /// The result of a member's health checks of the backend; `Unknown` if there is none.
     pub fn get(&self, member: MemberId) -> Verdict {
-        self.verdicts.get(&member).copied().unwrap_or_default()
+        let verdict = self.position(member).map(|at| self.verdicts[at].1);
+        verdict.unwrap_or_default()
     }
 
     /// All members that have reported the backend's health, each with its result.
     pub fn iter(&self) -> impl Iterator<Item = (MemberId, Verdict)> {
-        self.verdicts
-            .iter()
-            .map(|(member, verdict)| (*member, *verdict))
+        self.verdicts.iter().copied()
     }
 
     /// A copy with only the health check results of the members for which `keep` returns true.
     #[must_use]
     pub fn filter_members(&self, keep: impl Fn(MemberId) -> bool) -> Self {
-        Self {
-            verdicts: self.iter().filter(|(member, _)| keep(*member)).collect(),
-        }
+        let mut copy = self.clone();
+        copy.verdicts.retain(|(member, _)| keep(*member));
+        copy
     }
 
     /// How many members have this result of their health checks of the backend.
     pub fn count(&self, verdict: Verdict) -> usize {
-        self.verdicts.values().filter(|v| **v == verdict).count()
+        self.iter().filter(|(_, own)| *own == verdict).count()
     }
 
     /// Whether the backend is up for one member and down for another.

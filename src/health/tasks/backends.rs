@@ -37,7 +37,7 @@ pub(crate) struct CheckedBackend {
     pub(crate) name: [String; 2],
     pub(crate) endpoint: Endpoint,
     pub(crate) family: Family,
-    pub(crate) check: HealthCheck,
+    pub(crate) check: Arc<HealthCheck>,
     /// The backend's weight, if its agent's share is rounded. Otherwise a new weight doesn't
     /// restart the checks.
     pub(crate) strict_weight: Option<u16>,
@@ -52,7 +52,7 @@ pub(crate) fn targets(services: &[Service]) -> Vec<CheckedBackend> {
                 name: [service.name.clone(), backend.name.clone()],
                 endpoint: backend.address.clone(),
                 family: backend.family,
-                check: backend.check.clone(),
+                check: Arc::clone(&backend.check),
                 strict_weight: (backend.check.is_strict && backend.check.agent.is_some())
                     .then_some(backend.weight),
             });

@@ -56,14 +56,14 @@ impl Daemon for AdminDaemon {
     fn status(&self) -> Status {
         self.observer
             .latest_snapshot()
-            .map(|latest| self.observer.build_status(&latest, None))
+            .map(|latest| self.observer.build_status(&latest))
             .unwrap_or_default()
     }
 
     fn status_of_backend(&self, name: &str) -> Status {
         self.observer
             .latest_snapshot()
-            .map(|latest| self.observer.build_status(&latest, Some(name)))
+            .map(|latest| self.observer.build_status_of_backend(&latest, name))
             .unwrap_or_default()
     }
 
@@ -87,11 +87,11 @@ impl Daemon for AdminDaemon {
             })
     }
 
-    fn metrics(&self, format: MetricsFormat, admin_requests: RequestCounts) -> String {
+    fn metrics(&self, format: MetricsFormat, admin_requests: RequestCounts) -> Vec<String> {
         // Read the snapshot only once, so that the metrics and the status belong to the same
         // configuration even during a reload.
         let Some(latest) = self.observer.latest_snapshot() else {
-            return String::new();
+            return Vec::new();
         };
         let [spans_ended, spans_delivered] = self
             .tracing
@@ -108,7 +108,7 @@ impl Daemon for AdminDaemon {
         };
         latest
             .metrics
-            .render(format, &self.observer.build_status(&latest, None), &daemon)
+            .render(format, &self.observer.build_status(&latest), &daemon)
     }
 
     fn connections(&self, filter: ClientFilter) -> oneshot::Receiver<Listed<ConnectionList>> {
@@ -226,9 +226,9 @@ impl Daemon for AdminDaemon {
         self.reload_requests.send(ReloadRequest::Refused(error));
     }
 
-    fn baseline(&self) -> oneshot::Receiver<serde_json::Value> {
+    fn baseline(&self) -> oneshot::Receiver<String> {
         let baseline = self.driver.send_request(DriverNotification::Baseline);
-        spawn(async { serde_json::to_value(baseline.await.ok()?).ok() })
+        spawn(async { serde_json::to_string(&baseline.await.ok()?).ok() })
     }
 
     fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult> {

@@ -249,9 +249,13 @@ impl InboxSender {
 }
 
 impl DriverInbox {
+    /// Makes the descriptor unreadable again. Call this before [`take_all`](Self::take_all).
+    pub(crate) fn clear_wakeup(&self) {
+        let _ = rustix::io::read(&*self.wakeup, &mut [0; 8]);
+    }
+
     /// Removes and returns all queued notifications.
     pub(crate) fn take_all(&self) -> Vec<DriverNotification> {
-        let _ = rustix::io::read(&*self.wakeup, &mut [0; 8]);
         let mut notifications: Vec<_> = self.queue.try_iter().take(CAPACITY).collect();
         // If a sender has the lock, these reports wait for the next round.
         if let Ok(mut overflow) = self.overflow.try_lock() {

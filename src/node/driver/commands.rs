@@ -113,6 +113,7 @@ impl Driver {
 
     /// Replies to an operator's request, after it has taken effect.
     pub(super) fn reply_to_operator<T>(&mut self, client: Option<oneshot::Sender<T>>, outcome: T) {
+        self.report.status.record_news();
         self.apply_operator_request();
         // The send fails only if the admin client has disconnected. The log has the result.
         let _ = client.map(|client| client.send(outcome));

@@ -140,7 +140,7 @@ impl HealthThread {
             HealthReport::Path { number, outcome } => {
                 // A failed path check can move the VIP before the next regular snapshot, and the
                 // failure would then be missing from the log.
-                report.status.request_snapshot(None);
+                report.status.record_news();
                 let outcome = path_checks::to_core_outcome(&outcome);
                 Some(Input::Path(PathInput::Checked { number, outcome }))
             }

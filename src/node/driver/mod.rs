@@ -31,6 +31,7 @@ pub(crate) mod network;
 mod overrides;
 mod own_address;
 mod reload;
+mod sockets;
 pub(crate) mod upgrade;
 
 use std::io;
@@ -38,8 +39,6 @@ use std::iter;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
-
-use rustix::event::{PollFd, PollFlags};
 
 use self::confirmations::PendingCommands;
 use self::health::HealthThread;
@@ -67,9 +66,8 @@ use chinthe_core::supervisor::SupervisorAction;
 use chinthe_core::{Core, Input, NodeInput, Output, ProbeMethod, Time};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
-use chinthe_privileged::launcher::channel::poll_with_timeout;
 use chinthe_proxy::Forwarded;
-use chinthe_report::status::{LazyObservation, Snapshot, VipFacts};
+use chinthe_report::status::{Snapshot, VipFacts};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::seal::Channel;
 
@@ -105,6 +103,14 @@ pub(super) struct Driver {
     pub(super) stop: Option<ShutdownState>,
 }
 
+/// The sockets that a round has to read.
+#[derive(Clone, Copy, Default)]
+struct ReadySockets {
+    inbox: bool,
+    peers: bool,
+    guard: bool,
+}
+
 /// Why the control loop has ended.
 pub(super) enum DriverExit {
     /// The node has stopped. The `Failure` is the error that stopped it, and is `None` after an
@@ -133,6 +139,7 @@ impl Driver {
             tracing::info!(%error, "the new daemon ends without having taken over");
             return DriverExit::Unused;
         }
+        let mut ready = ReadySockets::default();
         loop {
             let has_left_gossip = self.stop.is_some() && self.network.gossip.has_left();
             match self.round.next_step(
@@ -142,9 +149,16 @@ impl Driver {
                 clock::now(),
             ) {
                 RoundStep::Paused(late) => self.handle_pause(late),
-                RoundStep::ReadGuard => self.read_guard_reports(),
-                RoundStep::ReadPeers => self.read_peer_messages(),
-                RoundStep::ReadOthers => self.read_other_inputs(),
+                RoundStep::ReadGuard => {
+                    // The result of the sleep is older than the round's time, so it won't do (R1).
+                    ready = self.wait_for_sockets(Duration::ZERO);
+                    if ready.guard {
+                        self.read_guard_reports();
+                    }
+                }
+                RoundStep::ReadPeers if ready.peers => self.read_peer_messages(),
+                RoundStep::ReadPeers => {}
+                RoundStep::ReadOthers => self.read_other_inputs(ready),
                 RoundStep::Output(output) => self.carry_out_output(output),
                 RoundStep::SendOrders => self.send_orders(),
                 RoundStep::Guard(action) => self.carry_out_supervisor_action(action),
@@ -201,7 +215,11 @@ impl Driver {
         self.services.handle_pause(now);
     }
 
-    fn read_other_inputs(&mut self) {
+    fn read_other_inputs(&mut self, ready: ReadySockets) {
+        self.guard.update_node_mac_addresses(self.core.members());
+        if ready.inbox {
+            self.inbox.clear_wakeup();
+        }
         self.read_inbox();
         self.poll_services();
         let inputs = self.network.poll(self.core.members(), &self.node);
@@ -269,17 +287,25 @@ impl Driver {
         )
     }
 
+    fn wait_for_sockets(&self, timeout: Duration) -> ReadySockets {
+        let [inbox, peers, guard, _] = sockets::wait(
+            [
+                &mut iter::once(self.inbox.as_fd()),
+                &mut self.network.peers.sockets(),
+                &mut self.guard.socket().into_iter(),
+                &mut self.services.forwarding.socket().into_iter(),
+            ],
+            timeout,
+        );
+        ReadySockets {
+            inbox,
+            peers,
+            guard,
+        }
+    }
+
     fn wait_for_input(&self, deadline: Time) {
-        let sockets = iter::once(self.inbox.as_fd()).chain(self.network.peers.sockets());
-        let sockets = sockets
-            .chain(self.guard.socket())
-            .chain(self.services.forwarding.socket());
-        let mut polled: Vec<_> = sockets
-            .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
-            .collect();
-        // A signal interrupts the wait. That does no harm: the loop reads everything after each
-        // wait.
-        let _ = poll_with_timeout(&mut polled, deadline.since(clock::now()));
+        self.wait_for_sockets(deadline.since(clock::now()));
         let now = clock::now();
         if now >= deadline {
             self.report.measure_lateness(now.since(deadline));
@@ -395,7 +421,6 @@ impl Driver {
         if is_awaited {
             self.advertise_to_new_peers();
         }
-        self.guard.update_node_mac_addresses(self.core.members());
     }
 
     /// Sends an advertisement (the periodic message with this node's state) outside the schedule,
@@ -488,7 +513,7 @@ impl Driver {
             // The end of the round answers the commands that wait for the disk.
             DriverNotification::Stored => {}
             DriverNotification::Publish(values) => network.gossip.publish(values),
-            DriverNotification::Refresh(answer) => report.status.request_snapshot(Some(answer)),
+            DriverNotification::Refresh(answer) => report.status.request_snapshot(answer),
 
             DriverNotification::SetOverride {
                 request,
@@ -563,11 +588,13 @@ impl Driver {
         if let Output::Advertise(advertisement) = output {
             let may_send_beacon = core.confirm_beacon_may_be_sent(clock::now());
             self.network
-                .broadcast_advertisement(advertisement, may_send_beacon, &self.report);
-        } else if self
-            .network
-            .handle_output(output, core.members(), core.roster(), &self.report)
-        {
+                .broadcast_advertisement(advertisement, may_send_beacon, &mut self.report);
+        } else if self.network.handle_output(
+            output,
+            core.members(),
+            core.roster(),
+            &mut self.report,
+        ) {
             self.send_peer_addresses_to_guard();
         }
     }
@@ -638,6 +665,7 @@ impl Driver {
         ) {
             self.network.mark_gossip_values_outdated();
         }
+        report.flush_peer_message_counts();
         let cluster = &self.network.cluster;
         // A node without peers gets no gossip that would pass this on.
         report.failovers.cluster_started = cluster.started;
@@ -660,9 +688,8 @@ impl Driver {
             .chain(self.storage.problems(now))
             .chain(self.health.problems(core.vips()))
             .chain(self.health.file_problems(&self.node.config, now));
-        let copy = core.clone();
         let snapshot = Snapshot {
-            core: LazyObservation::new(Box::new(move || copy.observe(now))),
+            core: report.status.observe_later(core, now),
             node: self.node.clone(),
             others: cluster.others.clone(),
             cluster_started: cluster.started,

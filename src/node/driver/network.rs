@@ -230,7 +230,7 @@ impl ClusterNetwork {
         output: Output,
         members: &Members,
         roster: &Roster,
-        report: &Reporter,
+        report: &mut Reporter,
     ) -> bool {
         match output {
             Output::Send { to, message } => self.send_to_member(to, message, members, report),
@@ -270,7 +270,7 @@ impl ClusterNetwork {
         &mut self,
         mut advertisement: Advertisement,
         may_send_beacon: bool,
-        report: &Reporter,
+        report: &mut Reporter,
     ) {
         stamp_with_wall_clock(&mut advertisement);
         let (sent, beacons) = self.peers.advertise(advertisement, may_send_beacon);
@@ -285,7 +285,7 @@ impl ClusterNetwork {
         to: MemberId,
         mut message: Message,
         members: &Members,
-        report: &Reporter,
+        report: &mut Reporter,
     ) {
         if let Message::Advertisement(advertisement) = &mut message {
             stamp_with_wall_clock(advertisement);

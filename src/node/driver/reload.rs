@@ -77,7 +77,7 @@ impl Driver {
             .collect();
         let running = RunningNodeFacts::new(&self.node, ports, self.running_voters());
         Baseline::new(
-            &self.core.observe(clock::now()),
+            &self.report.status.observe_now(&self.core, clock::now()),
             &self.node,
             running,
             listeners.ports_that_failed_to_open(),

@@ -6,15 +6,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use super::decision_log::DecisionLog;
 use super::publisher::{Published, SnapshotReceiver};
 use crate::cluster::connections::{self, OwnConnectionCounts};
 use crate::cluster::gossip_keys;
+use chinthe_config::Config;
 use chinthe_core::{Observation, Time, Verdict};
 use chinthe_privileged::clock;
 use chinthe_proxy::{Counters, Proxy};
@@ -36,6 +38,8 @@ pub(crate) struct StatusObserver {
     /// A weak reference, because the proxy may end before the background thread.
     pub(crate) proxy: Weak<Proxy>,
     history: Mutex<ProblemHistory>,
+    /// A search has found other problems than the one before it.
+    has_other_problems: Notify,
 }
 
 /// The state that the search for problems keeps from one snapshot to the next.
@@ -43,6 +47,8 @@ pub(crate) struct StatusObserver {
 struct ProblemHistory {
     traffic: TrafficWatch,
     problems: ProblemWatch,
+    /// The result of the latest search, which is about a second old at most.
+    latest: Vec<Problem>,
     /// The node has run long enough to judge the cluster's health. Until then the status reports
     /// that the node is starting.
     knows_cluster: bool,
@@ -59,6 +65,7 @@ impl StatusObserver {
             snapshots,
             proxy,
             history: Mutex::default(),
+            has_other_problems: Notify::new(),
         }
     }
 
@@ -75,24 +82,36 @@ impl StatusObserver {
             .unwrap_or_default()
     }
 
-    pub(crate) fn build_status(&self, published: &Published, backend: Option<&str>) -> Status {
+    pub(crate) fn build_status(&self, published: &Published) -> Status {
         let counters = self.proxy_counters();
         let own = self.update_own_problems(&published.snapshot, &counters);
-        status_of(published, &counters, &own, backend, clock::now())
+        status_of(published, &counters, &own, None, clock::now())
     }
 
+    /// Has the problems of the latest search, because a new one would read all backends.
+    pub(crate) fn build_status_of_backend(&self, published: &Published, name: &str) -> Status {
+        let selected = observe::backends_in_status_of(&published.snapshot, name);
+        let counters = (self.proxy.upgrade())
+            .map(|proxy| proxy.counters_of(selected))
+            .unwrap_or_default();
+        let own = &self.history().latest;
+        status_of(published, &counters, own, Some(name), clock::now())
+    }
+
+    /// Has the problems of the latest search, too.
     pub(crate) fn build_summary(&self, snapshot: &Snapshot) -> Summary {
-        let own = self.update_own_problems(snapshot, &self.proxy_counters());
-        observe::build_summary(
-            snapshot,
-            observe::all_problems(snapshot, &own, clock::now()),
-        )
+        let problems = observe::all_problems(snapshot, &self.history().latest, clock::now());
+        observe::build_summary(snapshot, problems)
+    }
+
+    fn history(&self) -> MutexGuard<'_, ProblemHistory> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Searches the snapshot for the problems that this node sees itself, and updates their
     /// history. Returns those that have lasted long enough to be reported.
     fn update_own_problems(&self, snapshot: &Snapshot, counters: &Counters) -> Vec<Problem> {
-        let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.history();
         history.traffic.update(counters, snapshot.now);
         history
             .traffic
@@ -114,10 +133,15 @@ impl StatusObserver {
             let programs = history.programs.0.iter().cloned();
             found.extend(programs.map(|program| Problem::ProgramMissesAddresses { program }));
         }
-        history.problems.lasting(found, snapshot.now)
+        let lasting = history.problems.lasting(found, snapshot.now);
+        if lasting != history.latest {
+            history.latest.clone_from(&lasting);
+            self.has_other_problems.notify_one();
+        }
+        lasting
     }
 
-    /// Runs until the control loop ends: searches each new snapshot for problems, logs them, and
+    /// Runs until the control loop ends: searches each snapshot with news for problems, logs them, and
     /// sends a summary of the status to `summaries`. `publish` gets the gossip keys and values for
     /// this node's problems and connection counts, whenever they change.
     pub(crate) async fn run_problem_reporting(
@@ -131,9 +155,20 @@ impl StatusObserver {
         let mut connections = OwnConnectionCounts::default();
         let mut decisions = DecisionLog::default();
         let mut published = Vec::new();
-        while snapshots.changed().await.is_ok() {
+        let mut searched_at: Option<Instant> = None;
+        let mut former_configs = FormerConfigs::default();
+        loop {
+            tokio::select! {
+                changed = snapshots.changed() => if changed.is_err() { return },
+                () = self.has_other_problems.notified() => {}
+            }
+            if let Some(at) = searched_at.filter(|at| at.elapsed() < SEARCH_PAUSE) {
+                tokio::time::sleep_until(at + SEARCH_PAUSE).await;
+                snapshots.mark_unchanged();
+            }
             if let Some(latest) = self.latest_snapshot() {
                 let snapshot = &latest.snapshot;
+                former_configs.release_memory(&snapshot.node.config);
                 let counters = self.proxy_counters();
                 let own = self.update_own_problems(snapshot, &counters);
                 summaries.send_replace(observe::build_summary(
@@ -166,7 +201,30 @@ impl StatusObserver {
                     publish(values);
                 }
             }
-            tokio::time::sleep(SEARCH_PAUSE).await;
+            searched_at = Some(Instant::now());
+        }
+    }
+}
+
+/// A reload builds everything anew, and leaves as much free memory as the node uses.
+#[derive(Default)]
+struct FormerConfigs {
+    present: Weak<Config>,
+    /// The configuration that the latest reload has replaced, until its memory is released.
+    former: Option<Weak<Config>>,
+}
+
+impl FormerConfigs {
+    fn release_memory(&mut self, config: &Arc<Config>) {
+        if self
+            .former
+            .take_if(|former| former.strong_count() == 0)
+            .is_some()
+        {
+            clock::release_free_memory();
+        }
+        if self.present.as_ptr() != Arc::as_ptr(config) {
+            self.former = Some(std::mem::replace(&mut self.present, Arc::downgrade(config)));
         }
     }
 }
@@ -267,7 +325,7 @@ fn emit_backend_address_events(
     // The problem also ends if the name loses the address, or the whole backend is down or drained.
     for (name, address) in before {
         let id = backend_id(&name.service, &name.backend);
-        let backends = core.services.iter().flat_map(|service| &service.backends);
+        let backends = core.services.iter().flat_map(|service| &*service.backends);
         let mut endpoints = backends
             .filter(|backend| backend.id == id)
             .flat_map(|backend| &backend.endpoints);

@@ -32,12 +32,30 @@ impl Reporter {
         }
     }
 
-    pub(crate) fn count_peer_messages(&self, channel: seal::Channel, direction: &str, count: u64) {
-        self.metrics
-            .counters
-            .peer_messages
-            .with([channel_metric_label(channel), direction])
-            .inc_by(count);
+    pub(crate) fn count_peer_messages(
+        &mut self,
+        channel: seal::Channel,
+        direction: &'static str,
+        count: u64,
+    ) {
+        let counts = &mut self.peer_messages;
+        match counts.iter_mut().find(|one| one.0 == (channel, direction)) {
+            Some((_, sum)) => *sum += count,
+            None => counts.push(((channel, direction), count)),
+        }
+    }
+
+    /// Adds the counted messages to the metrics. A scrape asks for a snapshot first, so once for each
+    /// of these is enough.
+    pub(crate) fn flush_peer_message_counts(&mut self) {
+        for ((channel, direction), count) in self.peer_messages.drain(..) {
+            let labels = [channel_metric_label(channel), direction];
+            self.metrics
+                .counters
+                .peer_messages
+                .with(labels)
+                .inc_by(count);
+        }
     }
 
     pub(crate) fn report_rejected_message(

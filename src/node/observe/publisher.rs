@@ -2,20 +2,21 @@
 //! node's readiness and of the members.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 
 use chinthe_core::{
-    Incarnation, Member, MemberId, MemberState, Members, NodeObservation, Roster, Time,
+    Core, Incarnation, Member, MemberId, MemberState, Members, NodeObservation, Observation,
+    ObservedBackends, Roster, Time,
 };
 use chinthe_peers::gossip::Directory;
-use chinthe_report::status::Snapshot;
+use chinthe_report::status::{LazyObservation, Snapshot};
 use chinthe_report::telemetry::{Event, Metrics};
 
-/// A new snapshot is published at least this often, even without a request. So an old snapshot
-/// shows that the control loop hangs, and problems reach the log on their own.
+/// A snapshot counts as news at least this often. So an old snapshot shows that the control loop
+/// hangs, and problems reach the log on their own.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// What the control loop passes to the other threads. It shares the configuration, the backends and
@@ -29,7 +30,7 @@ pub(crate) struct Published {
 }
 
 /// The channel on which other threads receive the control loop's latest snapshot. Its value is
-/// `None` before the first one.
+/// `None` before the first one. A snapshot that only a client has asked for wakes no receiver.
 pub(crate) type SnapshotReceiver = watch::Receiver<Option<Arc<Published>>>;
 
 /// Publishes snapshots of the control loop's state for the status. It also logs when members join,
@@ -37,10 +38,13 @@ pub(crate) type SnapshotReceiver = watch::Receiver<Option<Arc<Published>>>;
 #[derive(Default)]
 pub(crate) struct StatusPublisher {
     snapshots: watch::Sender<Option<Arc<Published>>>,
-    published_at: Time,
-    /// `Some` if a snapshot is due at once, with the reply channels of the admin requests that wait
-    /// for it.
-    requests: Option<Vec<oneshot::Sender<()>>>,
+    /// When the receivers were last woken.
+    announced_at: Time,
+    has_news: bool,
+    /// The admin requests that wait for a snapshot.
+    requests: Vec<oneshot::Sender<()>>,
+    /// The control loop never waits for this lock.
+    observed: Arc<Mutex<ObservedBackends>>,
     was_ready: bool,
     /// The state and the incarnation that were last seen for each other node. A new incarnation
     /// means that the node has restarted.
@@ -60,25 +64,55 @@ impl StatusPublisher {
             .extend(members.map(|(id, member)| (id, (member.state(now), member.incarnation()))));
     }
 
-    /// Requests a new snapshot at the end of this round of the control loop: for an admin client,
-    /// or after an event that systemd and the other nodes should get soon. `answer` is notified
-    /// when the snapshot is published.
-    pub(crate) fn request_snapshot(&mut self, answer: Option<oneshot::Sender<()>>) {
-        self.requests.get_or_insert_default().extend(answer);
+    /// Makes a snapshot due at the end of this round of the control loop, after an event that systemd
+    /// and the other nodes should get soon.
+    pub(crate) fn record_news(&mut self) {
+        self.has_news = true;
+    }
+
+    /// The same for an admin client. `answer` is notified when the snapshot is published.
+    pub(crate) fn request_snapshot(&mut self, answer: oneshot::Sender<()>) {
+        self.requests.push(answer);
     }
 
     pub(crate) fn is_snapshot_overdue(&self, now: Time) -> bool {
-        now.since(self.published_at) > MAX_AGE
+        now.since(self.announced_at) > MAX_AGE
     }
 
     pub(crate) fn is_snapshot_due(&self, now: Time) -> bool {
-        self.requests.is_some() || self.is_snapshot_overdue(now)
+        self.has_news || !self.requests.is_empty() || self.is_snapshot_overdue(now)
+    }
+
+    /// Copies the core. The first reader lets the copy describe itself.
+    pub(crate) fn observe_later(&self, core: &Core, now: Time) -> LazyObservation {
+        let (copy, observed) = (core.clone(), Arc::clone(&self.observed));
+        LazyObservation::new(Box::new(move || {
+            let earlier = &mut observed.lock().unwrap_or_else(PoisonError::into_inner);
+            copy.observe_again(now, earlier)
+        }))
+    }
+
+    /// Describes the core at once, from scratch if a reader has the lock.
+    pub(crate) fn observe_now(&self, core: &Core, now: Time) -> Observation {
+        match self.observed.try_lock() {
+            Ok(mut earlier) => core.observe_again(now, &mut earlier),
+            Err(_) => core.observe(now),
+        }
     }
 
     pub(crate) fn publish(&mut self, published: Published) {
-        self.published_at = published.snapshot.now;
-        self.snapshots.send_replace(Some(Arc::new(published)));
-        for answer in self.requests.take().into_iter().flatten() {
+        let now = published.snapshot.now;
+        let is_news = std::mem::take(&mut self.has_news) || self.is_snapshot_overdue(now);
+        if is_news {
+            self.announced_at = now;
+        }
+        // The readers would have to wait for the lock while the old snapshot is freed.
+        let mut snapshot = Some(Arc::new(published));
+        self.snapshots.send_if_modified(|latest| {
+            std::mem::swap(latest, &mut snapshot);
+            is_news
+        });
+        for answer in self.requests.drain(..) {
             // The send fails only if the admin client has disconnected.
             let _ = answer.send(());
         }
@@ -91,7 +125,7 @@ impl StatusPublisher {
         if std::mem::replace(&mut self.was_ready, is_ready) == is_ready {
             return;
         }
-        self.request_snapshot(None);
+        self.record_news();
         if is_ready {
             Event::NodeReady { node }.emit();
         } else if !is_stopping {
@@ -123,7 +157,7 @@ impl StatusPublisher {
             if before == Some(state) {
                 continue;
             }
-            self.requests.get_or_insert_default();
+            self.has_news = true;
             let address = &member.address().to_string();
             let event = match (before, state) {
                 (None, _) if has_run_longer(member, now.since(started_at)) => continue,

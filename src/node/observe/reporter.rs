@@ -26,12 +26,15 @@ use chinthe_proxy::Proxy;
 use chinthe_report::admin::{OverrideSetting, ReloadResult, network_text, target_text};
 use chinthe_report::status::{Incidents, Summary};
 use chinthe_report::telemetry::{Event, Metrics, Tracing, milliseconds};
+use chinthe_wire::seal::Channel;
 
 /// Turns what happens in the control loop into log lines, metrics, traces and the status.
 pub(crate) struct Reporter {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) events: Timeline,
     pub(super) throttle: LogThrottle,
+    /// The messages by channel and direction that the metrics don't have yet.
+    pub(super) peer_messages: Vec<((Channel, &'static str), u64)>,
     pub(crate) incidents: Incidents,
     pub(crate) failovers: FailoverReporter,
     pub(crate) status: StatusPublisher,
@@ -66,6 +69,7 @@ impl Reporter {
             metrics: Arc::new(metrics),
             events,
             throttle: LogThrottle::default(),
+            peer_messages: Vec::new(),
             incidents: Incidents::default(),
             failovers: FailoverReporter::new(&node.config, &node.identity, tracing),
             systemd: SystemdNotifier::start(summaries)?,
@@ -140,7 +144,7 @@ impl Reporter {
                 self.failovers.record_release_order(id, clock::now());
             }
             Output::Transition(ref transition) => {
-                self.status.request_snapshot(None);
+                self.status.record_news();
                 self.failovers
                     .record_transition(transition.clone(), &self.metrics, clock::now());
             }
@@ -240,7 +244,7 @@ impl Reporter {
     ) {
         let now = clock::now();
         if self.failovers.report_changes(holders, roster, now) {
-            self.status.request_snapshot(None);
+            self.status.record_news();
         }
         self.failovers
             .report_connections_after_takeover(proxy, &node.config, &self.metrics, now);

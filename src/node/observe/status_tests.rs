@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::publisher::StatusPublisher;
 use crate::cluster::clock_offsets::wall_clock_unix_ms;
 use crate::setup::{Node, example};
 use chinthe_config as config;
@@ -21,8 +22,8 @@ use chinthe_proxy::Counters;
 use chinthe_report::observe::{add_outages_to_status, all_problems, build_status};
 use chinthe_report::status::{self, Outage, ProblemText, Status};
 use chinthe_report::status::{
-    Incidents, LazyObservation, MemberValues, Problem, ProblemKind, Snapshot, TrafficWatch,
-    VipFacts, can_judge_cluster_health, find_problems,
+    Incidents, MemberValues, Problem, ProblemKind, Snapshot, TrafficWatch, VipFacts,
+    can_judge_cluster_health, find_problems,
 };
 use chinthe_report::telemetry::VERSION;
 use chinthe_wire::member_id;
@@ -53,14 +54,10 @@ address = '192.168.56.12:80'
 ";
 const INTERVAL: Duration = Duration::from_millis(100);
 
-fn observe_later(core: &Core, now: Time) -> LazyObservation {
-    let copy = core.clone();
-    LazyObservation::new(Box::new(move || copy.observe(now)))
-}
-
 /// The state of `ha1`, and what `ha2` advertises to it; `None` while that node is silent.
 struct Pair {
     core: Core,
+    publisher: StatusPublisher,
     own: Snapshot,
     other: Option<Advertisement>,
     sequence: u64,
@@ -104,7 +101,7 @@ impl Pair {
         };
         let own = Snapshot {
             local_connections: BTreeMap::new(),
-            core: observe_later(&core, Time::ZERO),
+            core: StatusPublisher::default().observe_later(&core, Time::ZERO),
             node: Node {
                 config: config.into(),
                 identity,
@@ -124,6 +121,7 @@ impl Pair {
         };
         let mut pair = Self {
             core,
+            publisher: StatusPublisher::default(),
             own,
             other: Some(other),
             sequence: 0,
@@ -157,7 +155,7 @@ impl Pair {
                 core.handle(input, *now);
             }
         }
-        self.own.core = observe_later(core, *now);
+        self.own.core = self.publisher.observe_later(core, *now);
     }
 
     fn run_for(&mut self, seconds: u64) {
@@ -574,6 +572,124 @@ fn a_backend_that_fails_its_check_is_a_note_only_with_another_role_while_another
 }
 
 #[test]
+fn an_observation_shares_the_backends_of_the_one_before_until_anything_about_them_changes() {
+    type Change = fn(&mut Pair);
+    let changes: [(&str, Change); 7] = [
+        ("a verdict", |pair| {
+            pair.check(1, Some(&CheckFailure::Refused));
+        }),
+        ("an override", |pair| {
+            pair.set("web2", OverrideValue::Weight(Some(5)));
+        }),
+        ("a view", |pair| {
+            pair.handle(Input::Health(HealthInput::HealthViews {
+                member: member_id("ha2"),
+                service: service_id("myweb"),
+                verdicts: vec![Verdict::Up, Verdict::Down],
+            }));
+        }),
+        ("a loss on the other node", |pair| {
+            let file = pair.core.build_extra_advertisement(pair.own.now).config;
+            let other = pair.other();
+            other.config = file;
+            (other.extension.lost_backends).insert(service_id("myweb"), 0);
+            pair.run_for(1);
+        }),
+        ("its death", |pair| {
+            pair.other = None;
+            pair.run_for(20);
+        }),
+        ("a failed connect", |pair| pair.connect(2, false)),
+        ("its end", |pair| {
+            pair.own.now = pair.own.now + Duration::from_secs(7200);
+            pair.run_for(1);
+        }),
+    ];
+    let mut pair = Pair::new();
+    let backends = |pair: &Pair| pair.own.core.services[0].backends.clone();
+    let first = backends(&pair);
+    pair.run_for(1);
+    assert!(std::sync::Arc::ptr_eq(&first, &backends(&pair)));
+    for (name, change) in changes {
+        let before = format!("{:?}", backends(&pair));
+        change(&mut pair);
+        let fresh = pair.core.observe(pair.own.now).services;
+        assert_eq!(
+            format!("{:?}", pair.own.core.services),
+            format!("{fresh:?}"),
+            "{name}"
+        );
+        assert_ne!(format!("{:?}", backends(&pair)), before, "{name}");
+    }
+}
+
+#[test]
+fn an_override_leaves_the_pools_of_other_services_as_they_are() {
+    let other = "[[service]]\nname = 'db'\nlisten = ['0.0.0.0:81']\n\
+                 [[service.backend]]\nname = 'web1'\naddress = '192.168.56.13:80'\n[[service]]";
+    let mut pair = Pair::with(&[("[[service]]", other)]);
+    let mut before = pair.core.services().pools();
+    for state in [AdminState::Drain, AdminState::Ready] {
+        let (service, backend) = ("myweb".into(), "web1".into());
+        let target = OverrideTarget::Backend { service, backend };
+        pair.set_override(target, OverrideValue::State(state));
+        let after = pair.core.services().pools();
+        let (db, web) = (service_id("db"), service_id("myweb"));
+        assert!(std::sync::Arc::ptr_eq(&before[&db], &after[&db]));
+        assert_ne!(before[&web], after[&web]);
+        before = after;
+    }
+    let services = |name| {
+        let now = pair.own.now;
+        let status = build_status(
+            &pair.own,
+            &pair.counters,
+            &BTreeMap::new(),
+            &[],
+            Some(name),
+            now,
+        );
+        status.services.len()
+    };
+    let names = ["*/web2", "*/web1", "db/web1", "db/web2", "", "*/web3"];
+    assert_eq!(names.map(services), [1, 2, 1, 0, 2, 0]);
+}
+
+#[test]
+fn only_a_snapshot_with_news_or_after_a_second_starts_a_search() {
+    let mut publisher = StatusPublisher::default();
+    let mut receiver = publisher.subscribe();
+    let mut wakes = |publisher: &mut StatusPublisher, milliseconds| {
+        let now = Time::ZERO + Duration::from_millis(milliseconds);
+        assert!(publisher.is_snapshot_due(now));
+        let snapshot = Snapshot {
+            now,
+            ..Pair::new().own
+        };
+        let metrics = chinthe_report::telemetry::Metrics::new(&snapshot.node.config, "");
+        publisher.publish(super::publisher::Published {
+            snapshot,
+            metrics: metrics.into(),
+            gossip: std::sync::Arc::default(),
+        });
+        assert!(!publisher.is_snapshot_due(now));
+        let has_changed = receiver.has_changed().unwrap();
+        let latest = receiver.borrow_and_update();
+        assert_eq!(latest.as_ref().unwrap().snapshot.now, now);
+        has_changed
+    };
+    assert!(wakes(&mut publisher, 5000));
+    let (request, mut answer) = tokio::sync::oneshot::channel();
+    publisher.request_snapshot(request);
+    assert!(!wakes(&mut publisher, 5900));
+    assert_eq!(answer.try_recv(), Ok(()));
+    // Requests don't put the next search off.
+    assert!(wakes(&mut publisher, 6100));
+    publisher.record_news();
+    assert!(wakes(&mut publisher, 6101));
+}
+
+#[test]
 fn the_status_of_one_backend_has_another_one_only_if_that_is_usable() {
     let mut pair = Pair::new();
     let names = |pair: &Pair, name| {
@@ -590,12 +706,12 @@ fn the_status_of_one_backend_has_another_one_only_if_that_is_usable() {
             .map(|backend| backend.name.clone())
             .collect::<Vec<_>>()
     };
-    assert_eq!(names(&pair, "web2"), ["web1", "web2"]);
+    assert_eq!(names(&pair, "myweb/web2"), ["web1", "web2"]);
     assert_eq!(names(&pair, ""), [""; 0]);
     for _ in 0..3 {
         pair.check(1, Some(&CheckFailure::Refused));
     }
-    assert_eq!(names(&pair, "web2"), ["web2"]);
+    assert_eq!(names(&pair, "myweb/web2"), ["web2"]);
 }
 
 #[test]

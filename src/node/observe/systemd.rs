@@ -16,9 +16,6 @@ use tokio::sync::watch;
 use chinthe_core::Time;
 use chinthe_report::status::{ProblemKind, Summary, systemd_line};
 
-/// How often the control loop signals the `systemd` thread. The status line follows a change within
-/// this time.
-const TICK: Duration = Duration::from_millis(200);
 /// The longest time between two reports to systemd. If a quarter of `WatchdogSec` is shorter, that
 /// applies instead.
 const LONGEST_SILENCE: Duration = Duration::from_secs(2);
@@ -28,49 +25,62 @@ pub(crate) struct SystemdNotifier {
     /// The channel that wakes the `systemd` thread. Each message carries whether the node is
     /// stopping. `None` if systemd expects no reports.
     ticks: Option<SyncSender<bool>>,
+    summaries: watch::Receiver<Summary>,
+    /// The longest time between two ticks.
+    interval: Duration,
     tick_at: Time,
     was_stopping: bool,
 }
 
 impl SystemdNotifier {
     pub(crate) fn start(summaries: watch::Receiver<Summary>) -> io::Result<Self> {
+        // Read the variable directly, because `sd_notify::watchdog_enabled` works only in the main
+        // process, which is the launcher.
+        let watchdog = env::var("WATCHDOG_USEC")
+            .ok()
+            .and_then(|text| text.parse().ok())
+            .map(Duration::from_micros);
+        let silence = watchdog.map_or(LONGEST_SILENCE, |limit| LONGEST_SILENCE.min(limit / 4));
         let mut ticks = None;
         if env::var_os("NOTIFY_SOCKET").is_some() {
             let (sender, receiver) = sync_channel(1);
+            let summaries = summaries.clone();
             std::thread::Builder::new()
                 .name("systemd".into())
-                .spawn(move || run_notify_thread(&receiver, &summaries))?;
+                .spawn(move || run_notify_thread(&receiver, &summaries, silence))?;
             ticks = Some(sender);
         }
         Ok(Self {
             ticks,
+            summaries,
+            interval: silence,
             tick_at: Time::ZERO,
             was_stopping: false,
         })
     }
 
-    /// Signals to the `systemd` thread that the control loop is running. Never blocks.
+    /// Wakes the `systemd` thread if it may have something to report. Never blocks.
     pub(crate) fn signal_liveness(&mut self, is_stopping: bool, now: Time) {
         if let Some(ticks) = &self.ticks
-            && (now >= self.tick_at || is_stopping != self.was_stopping)
+            && (now >= self.tick_at
+                || is_stopping != self.was_stopping
+                || self.summaries.has_changed().unwrap_or(false))
         {
+            self.summaries.mark_unchanged();
             // The send fails while the thread is blocked on systemd's socket. The next tick makes
             // up for it.
             let _ = ticks.try_send(is_stopping);
-            self.tick_at = now + TICK;
+            self.tick_at = now + self.interval;
             self.was_stopping = is_stopping;
         }
     }
 }
 
-fn run_notify_thread(ticks: &Receiver<bool>, summaries: &watch::Receiver<Summary>) {
-    // Read the variable directly, because `sd_notify::watchdog_enabled` works only in the main
-    // process, which is the launcher.
-    let watchdog = env::var("WATCHDOG_USEC")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .map(Duration::from_micros);
-    let silence = watchdog.map_or(LONGEST_SILENCE, |limit| LONGEST_SILENCE.min(limit / 4));
+fn run_notify_thread(
+    ticks: &Receiver<bool>,
+    summaries: &watch::Receiver<Summary>,
+    silence: Duration,
+) {
     let mut sent_line = String::new();
     let mut sent_at = Instant::now();
     let mut has_failed = false;
@@ -96,7 +106,8 @@ fn run_notify_thread(ticks: &Receiver<bool>, summaries: &watch::Receiver<Summary
             )
         };
         drop(status);
-        if line == sent_line && sent_at.elapsed() < silence {
+        // The next tick can be one `silence` away.
+        if line == sent_line && sent_at.elapsed() < silence / 2 {
             continue;
         }
         if let Err(error) = sd_notify::notify(&[&[NotifyState::Status(&line)], fields].concat())

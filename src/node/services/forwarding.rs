@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::upgrade::{HandoverSockets, SocketPurpose};
@@ -179,7 +180,7 @@ impl KernelForwarding {
             return;
         }
         let pools = backends.pools();
-        let nowhere = Pool::default();
+        let nowhere = Arc::<Pool>::default();
         let was_local = std::mem::take(&mut self.is_local);
         let mut of_nodes = self.nodes.clone();
         of_nodes.extend(

@@ -360,7 +360,7 @@ fn with_first_and_source_unchecked_backends_keep_their_places() {
             .services()
             .pools()
             .into_values()
-            .flat_map(|pool| pool.targets);
+            .flat_map(|pool| pool.targets.clone());
         assert_eq!(
             targets
                 .map(|target| target.is_unchecked)

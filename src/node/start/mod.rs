@@ -99,6 +99,7 @@ fn run_daemon(
     launcher: Arc<Launcher>,
     old_daemon: &mut Option<UpgradeLink>,
 ) -> Result<(), RunError> {
+    clock::limit_free_memory();
     chinthe_proxy::raise_open_files_limit();
     chinthe_proxy::grow_descriptor_table();
     let inherited = old_daemon

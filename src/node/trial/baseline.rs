@@ -97,8 +97,10 @@ impl Baseline {
         let name = &node.identity.name;
         let mut backends = Vec::new();
         let mut overridden_ids = BTreeSet::new();
+        let named = core.overrides.all.named_backends();
         for (service, observed) in config.services.iter().zip(&core.services) {
-            for (configured, backend) in service.backends.iter().zip(&observed.backends) {
+            let is_named = named.in_service(&service.name);
+            for (configured, backend) in service.backends.iter().zip(&*observed.backends) {
                 let state = RunningBackend {
                     is_down: backend.verdict == Verdict::Down,
                     is_usable: backend.is_usable,
@@ -106,12 +108,13 @@ impl Baseline {
                     weight: Some(backend.weight).filter(|weight| *weight != configured.weight),
                 };
                 // An agent check can change the weight, too, and sets it again under a new name.
-                let (_, weight) = core.overrides.all.backend_state_and_weight(
-                    &service.name,
-                    &configured.name,
-                    now,
-                );
-                if !state.is_ready || weight.is_some() {
+                let has_weight = || {
+                    let all = &core.overrides.all;
+                    let (_, weight) =
+                        all.backend_state_and_weight(&service.name, &configured.name, now);
+                    weight.is_some()
+                };
+                if !state.is_ready || is_named(&configured.name) && has_weight() {
                     overridden_ids.insert(backend.id);
                 }
                 backends.push((backend.id, state));

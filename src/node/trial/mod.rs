@@ -27,6 +27,7 @@ mod verdict;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use self::addresses::UsedAddresses;
 use crate::setup::errors::out_of_resources_at_start_error;
@@ -133,10 +134,10 @@ impl ConfigTrial<'_> {
                     .get(&new.id)
                     .is_some_and(|old| has_unchecked_new_port(old, new));
                 if has_unchecked_port && service.transport == Transport::Tcp && !service.keep_port {
-                    new.check = HealthCheck {
+                    new.check = Arc::new(HealthCheck {
                         timeout: new.check.timeout,
                         ..HealthCheck::default()
-                    };
+                    });
                 }
             }
         }

@@ -244,6 +244,7 @@ impl ConfigFileStore {
         });
         if let Some(at) = found {
             self.working = self.candidates.drain(..=at).next_back();
+            clock::release_free_memory();
         }
         self.last_applied_files()
             .is_some_and(|files| files.digest() == digest)

@@ -8,11 +8,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::{cycle, hash};
-use crate::counters::unanswered::{SharedUnansweredStreak, UnansweredStreaks};
 use crate::limits::load::{BackendPermit, TargetLoad};
 use crate::model::clock::now;
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
+use crate::model::unanswered::SharedUnansweredStreak;
 use chinthe_core::{BackendId, Balance, EndpointId, EndpointState, Pool, PoolTarget, Time};
 
 /// The addresses of a pool in the order in which they get connections in turn. After the last one,
@@ -46,21 +46,20 @@ fn is_tried(target: &PoolTarget, tried: &[EndpointId]) -> bool {
 /// connections change.
 #[derive(Debug, Default)]
 pub(crate) struct PoolTable {
-    services: Vec<BalancedPool>,
+    services: Vec<Arc<BalancedPool>>,
     /// A backend has a limit of connections.
     has_limits: bool,
     /// A later table has a higher version.
     pub(crate) version: u64,
-    pub(crate) unanswered_streaks: UnansweredStreaks,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct BalancedPool {
-    pool: Pool,
+    pub(crate) pool: Arc<Pool>,
     /// The pool's `targets`, and then its `fallback`.
     targets: Vec<(PoolTarget, Arc<TargetLoad>)>,
-    /// The streak of each of the pool's `targets`. Empty if silent targets keep their share.
-    streaks: Vec<Arc<SharedUnansweredStreak>>,
+    /// So many of the first `targets` lose their share while they are silent.
+    watched: usize,
     /// Indexes into `targets`, in the order in which connections use them.
     cycle: Vec<usize>,
     /// Where the next search for a target begins: behind the result of the last one. A search that
@@ -120,18 +119,13 @@ impl Demand {
 }
 
 impl PoolTable {
-    pub(crate) fn new(
-        pools: Vec<BalancedPool>,
-        unanswered: UnansweredStreaks,
-        version: u64,
-    ) -> Self {
+    pub(crate) fn new(pools: Vec<Arc<BalancedPool>>, version: u64) -> Self {
         let mut targets = pools.iter().flat_map(|service| &service.targets);
         let has_limits = targets.any(|(target, _)| target.max_connections.is_some());
         Self {
             services: pools,
             has_limits,
             version,
-            unanswered_streaks: unanswered,
         }
     }
 
@@ -231,7 +225,8 @@ impl PoolTable {
 
     /// The targets of all services that have reached their limit in the cluster.
     pub(crate) fn full_endpoints(&self) -> impl Iterator<Item = EndpointId> {
-        let targets = self.services.iter().flat_map(|service| &service.targets);
+        let limited = self.services.iter().filter(|_| self.has_limits);
+        let targets = limited.flat_map(|service| &service.targets);
         let full = targets.filter(|(target, load)| load.is_full_in_cluster(target));
         full.map(|(target, _)| target.endpoint())
     }
@@ -262,6 +257,7 @@ impl PoolTable {
                 .services
                 .iter()
                 .zip(&before.services)
+                .filter(|(new, old)| !Arc::ptr_eq(new, old))
                 .any(|(new, old)| {
                     new.pool.endpoints != old.pool.endpoints
                         || new.pool.closes_lost != old.pool.closes_lost
@@ -417,11 +413,14 @@ impl BalancedPool {
         self.cycle.is_empty() && self.pool.fallback.is_empty() && !self.pool.has_unchecked
     }
 
-    pub(crate) fn new(pool: Pool, mut load_of: impl FnMut(&PoolTarget) -> Arc<TargetLoad>) -> Self {
+    pub(crate) fn new(
+        pool: Arc<Pool>,
+        mut load_of: impl FnMut(&PoolTarget) -> Arc<TargetLoad>,
+    ) -> Self {
         let targets = pool.targets.iter().chain(&pool.fallback);
         Self {
             targets: targets.map(|target| (*target, load_of(target))).collect(),
-            streaks: Vec::new(),
+            watched: 0,
             cycle: cycle_of(&pool),
             cursor: Arc::default(),
             unserved_since: None,
@@ -430,20 +429,16 @@ impl BalancedPool {
     }
 
     /// Lets silent targets lose their share to those that reply. Sticky clients keep their target.
-    pub(crate) fn watch_replies(
-        &mut self,
-        streak_of: impl Fn(EndpointId) -> Arc<SharedUnansweredStreak>,
-    ) {
+    pub(crate) fn watch_replies(&mut self) {
         if !self.pool.balance.is_sticky() {
-            let endpoints = self.pool.targets.iter().map(PoolTarget::endpoint);
-            self.streaks = endpoints.map(streak_of).collect();
+            self.watched = self.pool.targets.len();
         }
     }
 
     #[inline]
     fn streak_if_silent(&self, index: usize) -> Option<&SharedUnansweredStreak> {
-        let streak = self.streaks.get(index)?;
-        streak.is_silent().then_some(streak)
+        let streak = &self.targets[index].1.unanswered_streak;
+        (index < self.watched && streak.is_silent()).then_some(streak)
     }
 
     /// Like [`choose`](Self::choose), but a silent target passes most of its clients on to one that
@@ -473,11 +468,7 @@ impl BalancedPool {
             let (target, load) = &self.targets[index];
             let open = load.open();
             let is_full = load.is_full(target, open);
-            let replies = || {
-                self.streaks
-                    .get(index)
-                    .is_some_and(|streak| streak.replies())
-            };
+            let replies = || index < self.watched && load.unanswered_streak.replies();
             let is_skipped = target.is_unchecked && !client.waits_for_check
                 || client.needs_replies && !replies();
             (!is_full && !is_skipped && !is_tried(target, tried)).then_some(Choice {

@@ -155,7 +155,7 @@ mod tests {
 
     use super::*;
     use crate::balance::pools::BalancedPool;
-    use crate::counters::unanswered::SharedUnansweredStreak;
+    use crate::limits::load::TargetLoad;
     use chinthe_core::{BackendId, Balance, Pool, Time};
 
     const SERVICE: ServiceIndex = ServiceIndex::at(0);
@@ -173,11 +173,8 @@ mod tests {
     }
 
     fn table(pool: Pool) -> PoolTable {
-        PoolTable::new(
-            vec![BalancedPool::new(pool, |_| Arc::default())],
-            [].into(),
-            1,
-        )
+        let pool = BalancedPool::new(pool.into(), |_| Arc::default());
+        PoolTable::new(vec![pool.into()], 1)
     }
 
     /// The order in which a connection tries the backends when every attempt fails.
@@ -261,17 +258,18 @@ mod tests {
             targets: targets.collect(),
             ..Pool::default()
         };
-        let mut pool = BalancedPool::new(pool, |_| Arc::default());
-        pool.watch_replies(|endpoint| {
-            let streak = SharedUnansweredStreak::default();
-            match kinds[endpoint.backend.0 as usize] {
+        let mut pool = BalancedPool::new(pool.into(), |target| {
+            let load = TargetLoad::default();
+            let streak = &load.unanswered_streak;
+            match kinds[target.backend.0 as usize] {
                 's' => (0..20).for_each(|n| streak.add_one(Time::from_nanos(n * 1_000_000_000))),
                 'n' => {}
                 _ => streak.end(),
             }
-            Arc::new(streak)
+            Arc::new(load)
         });
-        let pools = PoolTable::new(vec![pool], [].into(), 1);
+        pool.watch_replies();
+        let pools = PoolTable::new(vec![pool.into()], 1);
         let mut shares = vec![0; kinds.len()];
         for turn in 0..120 {
             let address = Some(Ipv4Addr::from_bits(turn as u32).into());

@@ -296,12 +296,10 @@ impl WorkerContext {
         load.total.add_one();
         let counters = self.target_counters.entry(endpoint).or_insert_with(|| {
             let backend = self.plan.counters.backend(endpoint.backend);
-            let unanswered = self.pools.unanswered_streaks.get(&endpoint);
             Arc::new(TargetCounters {
                 endpoint,
                 backend: backend.cloned().unwrap_or_default(),
                 load,
-                unanswered_streak: unanswered.cloned().unwrap_or_default(),
             })
         });
         Arc::clone(counters)

@@ -12,7 +12,6 @@ use crate::balance::pools::{BalancedPool, Demand, PoolTable};
 use crate::clients::orders::OrderTable;
 use crate::clients::refusals::{Refusal, Refusals};
 use crate::counters::totals::Traffic;
-use crate::counters::unanswered::SharedUnansweredStreak;
 use crate::counters::worker::WorkerCounters;
 use crate::limits::load::{BackendPermit, Load, TargetLoad};
 use crate::limits::queue::{FirstUnplaced, Queue};
@@ -20,6 +19,7 @@ use crate::limits::sources::SourceCounts;
 use crate::model::clock::now;
 use crate::model::plan::{MovedService, Plan, ServiceIndex, ServicePlan};
 use crate::model::routes::Routes;
+use crate::model::unanswered::UnansweredStreak;
 use chinthe_core::{
     BackendId, BackendLoads, BackendShares, EndpointId, Pool, Pools, ServiceId, Time,
 };
@@ -59,6 +59,8 @@ struct Entry {
     shared: Arc<SharedService>,
     sources: Arc<SourceCounts>,
     refusals: Arc<Refusals>,
+    /// The pool that the workers got last with this plan.
+    balanced: Option<Arc<BalancedPool>>,
     /// See [`BalancedPool::cursor`].
     cursor: Arc<AtomicUsize>,
     /// See [`Pool::closes_lost`]. A removed service keeps its last value.
@@ -78,6 +80,7 @@ impl Entry {
             shared,
             sources: Arc::default(),
             refusals: Arc::default(),
+            balanced: None,
             cursor: Arc::default(),
             closes_lost: false,
             unserved_since: None,
@@ -147,7 +150,6 @@ pub(crate) struct SharedService {
 struct SharedEndpoint {
     service: ServiceIndex,
     load: Arc<TargetLoad>,
-    unanswered_streak: Arc<SharedUnansweredStreak>,
 }
 
 impl ServiceTable {
@@ -162,6 +164,7 @@ impl ServiceTable {
     pub(crate) fn replan(&mut self, plan: Plan) -> Vec<WorkerPlan> {
         for entry in &mut self.entries {
             entry.plan.backends.clear();
+            entry.balanced = None;
         }
         self.accepting.clear();
         let mut new_services = Vec::new();
@@ -287,7 +290,7 @@ impl ServiceTable {
             match pools.get(&entry.plan.id) {
                 Some(pool) => entry.closes_lost = pool.closes_lost,
                 None if entry.closes_lost && entry.shared.connections.open() > 0 => {
-                    of_removed.insert(entry.plan.id, Pool::of_removed_service(&pools));
+                    of_removed.insert(entry.plan.id, Pool::of_removed_service(&pools).into());
                 }
                 None => {}
             }
@@ -297,23 +300,28 @@ impl ServiceTable {
             let pool = pools
                 .remove(&self.entries[position].plan.id)
                 .unwrap_or_default();
-            let service = ServiceIndex::at(position);
-            let mut pool = BalancedPool::new(pool, |target| self.load(service, target.endpoint()));
-            if self.entries[position].plan.replies {
-                pool.watch_replies(|id| Arc::clone(&self.endpoints[&id].unanswered_streak));
-            }
-            pool.cursor = Arc::clone(&self.entries[position].cursor);
-            let since = &mut self.entries[position].unserved_since;
-            *since = pool.is_unserved().then(|| since.unwrap_or(now()));
-            pool.unserved_since = *since;
+            let earlier = self.entries[position].balanced.take();
+            let pool = earlier
+                .filter(|earlier| Arc::ptr_eq(&earlier.pool, &pool))
+                .unwrap_or_else(|| self.balance(ServiceIndex::at(position), pool));
+            self.entries[position].balanced = Some(Arc::clone(&pool));
             balanced.push(pool);
         }
-        let version = self.pools.version + 1;
-        let unanswered = self
-            .unanswered_streaks()
-            .map(|(id, streak)| (id, Arc::clone(streak)));
-        self.pools = Arc::new(PoolTable::new(balanced, unanswered.collect(), version));
+        self.pools = Arc::new(PoolTable::new(balanced, self.pools.version + 1));
         Arc::clone(&self.pools)
+    }
+
+    fn balance(&mut self, service: ServiceIndex, pool: Arc<Pool>) -> Arc<BalancedPool> {
+        let mut pool = BalancedPool::new(pool, |target| self.load(service, target.endpoint()));
+        let entry = &mut self.entries[service.position()];
+        if entry.plan.replies {
+            pool.watch_replies();
+        }
+        pool.cursor = Arc::clone(&entry.cursor);
+        let since = &mut entry.unserved_since;
+        *since = pool.is_unserved().then(|| since.unwrap_or(now()));
+        pool.unserved_since = *since;
+        Arc::new(pool)
     }
 
     fn load(&mut self, service: ServiceIndex, endpoint: EndpointId) -> Arc<TargetLoad> {
@@ -323,7 +331,6 @@ impl ServiceTable {
             .or_insert_with(|| SharedEndpoint {
                 service,
                 load: Arc::default(),
-                unanswered_streak: Arc::default(),
             });
         // A service that was removed and added again can have another entry.
         shared.service = service;
@@ -398,9 +405,9 @@ impl ServiceTable {
 
     pub(crate) fn unanswered_streaks(
         &self,
-    ) -> impl Iterator<Item = (EndpointId, &Arc<SharedUnansweredStreak>)> {
+    ) -> impl Iterator<Item = (EndpointId, UnansweredStreak)> {
         let endpoints = self.endpoints.iter();
-        endpoints.map(|(id, shared)| (*id, &shared.unanswered_streak))
+        endpoints.filter_map(|(id, shared)| Some((*id, shared.load.unanswered_streak.get()?)))
     }
 
     /// Removes the endpoints that neither pools nor connections refer to. The addresses of a name can

@@ -2,5 +2,4 @@
 
 pub(crate) mod by_variant;
 pub(crate) mod totals;
-pub(crate) mod unanswered;
 pub(crate) mod worker;

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 
 use super::by_variant::Counts;
-use super::unanswered::UnansweredStreak;
 use crate::model::ending::Ending;
 use crate::model::plan::Plan;
 use crate::model::record::Bytes;
 use crate::model::report::{ConnectFailure, Rejection};
+use crate::model::unanswered::UnansweredStreak;
 use chinthe_config::{Forward, Service, Transport};
 use chinthe_core::{BackendId, EndpointId, ServiceId};
 

@@ -11,7 +11,6 @@ use super::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, Counters,
     FIRST_BYTE_BOUNDS, Histogram, QUEUE_DURATION_BOUNDS, ServiceCounters, ServiceLoad,
 };
-use super::unanswered::SharedUnansweredStreak;
 use crate::limits::load::TargetLoad;
 use crate::model::ending::Ending;
 use crate::model::plan::{ServiceIndex, ServicePlan};
@@ -69,13 +68,14 @@ pub(crate) struct TargetCounters {
     pub(crate) backend: Arc<WorkerBackendCounters>,
     /// The open connections over all workers.
     pub(crate) load: Arc<TargetLoad>,
-    pub(crate) unanswered_streak: Arc<SharedUnansweredStreak>,
 }
 
 impl TargetCounters {
     pub(crate) fn count_unanswered(&self) {
         self.backend.unanswered.add(1);
-        self.unanswered_streak.add_one(crate::model::clock::now());
+        self.load
+            .unanswered_streak
+            .add_one(crate::model::clock::now());
     }
 }
 
@@ -127,20 +127,27 @@ impl WorkerCounters {
         }
     }
 
-    /// Adds these counters to `sum`. `ids` are the services' ids, ordered by [`ServiceIndex`].
-    pub(crate) fn add_to(
-        &self,
-        sum: &mut Counters,
-        ids: impl Iterator<Item = ServiceId>,
-        has_backends: bool,
-    ) {
+    /// Adds the services' counters to `sum`. `ids` are their ids, ordered by [`ServiceIndex`].
+    pub(crate) fn add_services_to(&self, sum: &mut Counters, ids: impl Iterator<Item = ServiceId>) {
         for (id, counters) in ids.zip(&self.services) {
             counters.add_to(sum.services.entry(id).or_default());
         }
-        if has_backends {
-            for (id, counters) in &self.backends {
-                counters.add_to(sum.backends.entry(*id).or_default());
-            }
+    }
+
+    /// The ids of the plan's backends.
+    pub(crate) fn backend_ids(&self) -> impl Iterator<Item = BackendId> {
+        self.backends.keys().copied()
+    }
+
+    /// Adds the counters of some of the plan's backends to their `sums`.
+    pub(crate) fn add_backends_to(&self, sums: &mut BTreeMap<BackendId, BackendCounters>) {
+        if sums.len() == self.backends.len() {
+            // A search for each would take longer than all the rest.
+            let pairs = self.backends.values().zip(sums.values_mut());
+            return pairs.for_each(|(counters, sum)| counters.add_to(sum));
+        }
+        for (id, sum) in sums {
+            self.backends[id].add_to(sum);
         }
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
+use crate::model::unanswered::SharedUnansweredStreak;
 use chinthe_core::{BackendShare, PoolTarget};
 
 /// A number of connections over all workers, such as those of one service.
@@ -44,6 +45,7 @@ pub(crate) struct TargetLoad {
     pub(crate) connections: Load,
     /// The connections that were established.
     pub(crate) total: Load,
+    pub(crate) unanswered_streak: SharedUnansweredStreak,
     places: AtomicUsize,
     elsewhere: AtomicUsize,
     draining: AtomicUsize,
@@ -55,6 +57,7 @@ impl Default for TargetLoad {
         Self {
             connections: Load::default(),
             total: Load::default(),
+            unanswered_streak: SharedUnansweredStreak::default(),
             places: usize::MAX.into(),
             elsewhere: 0.into(),
             draining: 0.into(),

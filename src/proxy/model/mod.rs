@@ -9,3 +9,4 @@ pub(crate) mod report;
 pub(crate) mod routes;
 pub(crate) mod source;
 pub(crate) mod ticket;
+pub(crate) mod unanswered;

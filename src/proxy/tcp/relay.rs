@@ -201,7 +201,7 @@ impl Relay {
             self.counters.backend.received.add(up.written);
             if down.written > 0 {
                 self.counters.backend.sent.add(down.written);
-                self.counters.unanswered_streak.end();
+                self.counters.load.unanswered_streak.end();
             }
         }
         let outcome = if self.is_done() {

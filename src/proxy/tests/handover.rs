@@ -63,7 +63,7 @@ fn upgrade_after(
     for (number, socket) in old.proxy.copy_listeners().into_iter().enumerate() {
         opened[number % setup.workers].push((SERVICE, socket.unwrap()));
     }
-    let pools = Pools::from_iter(pool.map(|pool| (SERVICE, pool.clone())));
+    let pools = Pools::from_iter(pool.map(|pool| (SERVICE, pool.clone().into())));
     let closed = Vec::new();
     new.proxy.pause();
     new.proxy.replan(plan, pools, Listeners { opened, closed });
@@ -374,7 +374,7 @@ fn a_removed_service_that_closes_connections_keeps_only_those_at_another_service
     let mut client = service.connect();
     exchange_byte(&mut client);
     let service = upgrade_to(service, &Setup::default(), None);
-    let renamed = Pools::from([(ServiceId(8), pool)]);
+    let renamed = Pools::from([(ServiceId(8), pool.into())]);
     service.apply(|proxy| proxy.set_pools(renamed.clone()));
     exchange_byte(&mut client);
     service.proxy.set_pools(Pools::new());

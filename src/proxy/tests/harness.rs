@@ -183,7 +183,7 @@ impl Service {
 
     /// Returns after every worker uses `pool`.
     pub(super) fn set_pool(&self, pool: &Pool) {
-        self.apply(|proxy| proxy.set_pools(Pools::from([(SERVICE, pool.clone())])));
+        self.apply(|proxy| proxy.set_pools(Pools::from([(SERVICE, pool.clone().into())])));
     }
 
     /// Calls `change` until every worker has applied it: the loop that was running and the next one

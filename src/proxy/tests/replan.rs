@@ -51,7 +51,7 @@ fn plan(
             services: vec![service],
             routes: Vec::new(),
         },
-        Pools::from([(id, pool)]),
+        Pools::from([(id, pool.into())]),
     )
 }
 

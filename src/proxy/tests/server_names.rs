@@ -72,7 +72,8 @@ impl Sites {
                 Pool {
                     targets,
                     ..Pool::default()
-                },
+                }
+                .into(),
             )
         });
         pools.collect()

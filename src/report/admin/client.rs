@@ -14,6 +14,7 @@ use hyper::client::conn::http1;
 use hyper::http::request;
 use hyper::{Request, Response, StatusCode, Uri, header};
 use hyper_util::rt::TokioIo;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
@@ -26,7 +27,7 @@ use super::events::{EventList, StoredEvent};
 use super::http::{encode, problem_detail};
 use super::overrides::{OverrideReply, OverrideRequest};
 use super::{operator_api, tls};
-use crate::status::{ClientFilter, ClientList, ConnectionList, Status};
+use crate::status::{ClientFilter, ClientList, ConnectionList, ProblemText, Status};
 use chinthe_config::{ErrorReport, Failure};
 
 /// The timeout for one request with its complete reply. A healthy node needs milliseconds.
@@ -202,17 +203,31 @@ impl From<ClientError> for ErrorReport {
     }
 }
 
-/// Gets the status, also as the JSON text that the node sent. Blocks for up to 5 s.
-pub fn fetch_status(target: &AdminServer) -> Result<(String, Status), ClientError> {
+/// Gets the status. Blocks for up to 5 s.
+pub fn fetch_status(target: &AdminServer) -> Result<Status, ClientError> {
+    parse(target, &get(target, "/api/v1/status")?)
+}
+
+/// Gets the status as JSON, and whether it has a problem. That takes a fraction of the time for
+/// which a large status is parsed. Blocks for up to 5 s.
+pub fn fetch_status_json(target: &AdminServer) -> Result<(String, bool), ClientError> {
+    #[derive(Deserialize)]
+    struct Problems {
+        problems: Vec<ProblemText>,
+    }
     let json = get(target, "/api/v1/status")?;
-    let status = parse(target, &json)?;
-    Ok((json, status))
+    let Problems { problems } = parse(target, &json)?;
+    let status = Status {
+        problems,
+        ..Status::default()
+    };
+    Ok((json, status.is_degraded()))
 }
 
 /// Gets the status with only the backends that `SERVICE/BACKEND` or `SERVICE/BACKEND/ADDRESS` may name,
 /// and a usable one beside each. An empty `name` has none. Blocks for up to 5 s.
 pub fn fetch_status_of(target: &AdminServer, name: &str) -> Result<Status, ClientError> {
-    let backend = encode(name.split('/').nth(1).unwrap_or_default());
+    let backend = encode(&name.split('/').take(2).collect::<Vec<_>>().join("/"));
     parse(
         target,
         &get(target, &format!("/api/v1/status?backend={backend}"))?,
@@ -624,7 +639,7 @@ mod tests {
     }
 
     /// The result of `fetch_status` at a server that sends these bytes.
-    fn fetch_from(reply: Vec<u8>) -> Result<(String, Status), ClientError> {
+    fn fetch_from(reply: Vec<u8>) -> Result<(String, bool), ClientError> {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = listener.local_addr().expect("it is bound").port();
         let server = thread::spawn(move || {
@@ -634,7 +649,7 @@ mod tests {
             let _ = stream.write_all(&reply);
             String::from_utf8_lossy(&head[..length]).into_owned()
         });
-        let result = fetch_status(&tcp("127.0.0.1", port).into());
+        let result = fetch_status_json(&tcp("127.0.0.1", port).into());
         let request = server.join().expect("no panic");
         assert!(
             request.starts_with("GET /api/v1/status HTTP/1.1\r\n"),
@@ -650,9 +665,10 @@ mod tests {
             "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
-        let (json, status) = fetch_from(reply.into_bytes()).expect("a status");
+        let (json, is_degraded) = fetch_from(reply.into_bytes()).expect("a status");
         assert_eq!(json, body);
-        assert_eq!(status.node, "ha1");
+        let status: Status = serde_json::from_str(body).expect("the sample is valid");
+        assert_eq!(is_degraded, status.is_degraded());
     }
 
     #[test]

@@ -43,8 +43,8 @@ pub trait Daemon {
     fn node_access(&self) -> Access {
         Access::Metrics
     }
-    /// The body of `/metrics`. `requests` are the server's own counts.
-    fn metrics(&self, format: MetricsFormat, requests: RequestCounts) -> String;
+    /// The body of `/metrics`, in pieces. `requests` are the server's own counts.
+    fn metrics(&self, format: MetricsFormat, requests: RequestCounts) -> Vec<String>;
     /// The open connections of all nodes.
     fn connections(&self, _filter: ClientFilter) -> oneshot::Receiver<Listed<ConnectionList>> {
         oneshot::channel().1
@@ -69,7 +69,7 @@ pub trait Daemon {
     /// reports that until the file changes.
     fn record_refusal(&self, _error: String) {}
     /// The state with which `doctor` and `apply` compare a file. Its format can change with each version.
-    fn baseline(&self) -> oneshot::Receiver<serde_json::Value> {
+    fn baseline(&self) -> oneshot::Receiver<String> {
         oneshot::channel().1
     }
     /// Replaces the daemon by the installed binary. With `if_new`, it only reloads if that binary

@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 
-use http_body_util::Full;
-use hyper::body::{Body, Bytes};
+use http_body_util::{Full, StreamBody};
+use hyper::body::{Body, Bytes, Frame};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -24,6 +24,18 @@ pub(super) fn reply(
     body: impl Into<Bytes>,
 ) -> Reply {
     streamed(status, content_type, Full::new(body.into()))
+}
+
+/// A reply with status 200. Joining the pieces of a large body would take its memory twice.
+pub(super) fn in_pieces(content_type: &'static str, pieces: Vec<String>) -> Reply {
+    let length: usize = pieces.iter().map(String::len).sum();
+    let frames = pieces
+        .into_iter()
+        .map(|piece| Ok(Frame::data(piece.into())));
+    let body = StreamBody::new(futures_util::stream::iter(frames));
+    let mut reply = streamed(StatusCode::OK, content_type, body);
+    (reply.headers_mut()).insert(header::CONTENT_LENGTH, length.into());
+    reply
 }
 
 /// A reply whose body may go on for as long as the connection.

@@ -33,8 +33,8 @@ pub use access::{Token, read_token};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
     AdminServer, ClientError, ServerAddress, adopt, fetch_baseline, fetch_clients,
-    fetch_connections, fetch_events, fetch_status, fetch_status_of, follow_events, forget, reload,
-    report_refusal, set_override, upgrade,
+    fetch_connections, fetch_events, fetch_status, fetch_status_json, fetch_status_of,
+    follow_events, forget, reload, report_refusal, set_override, upgrade,
 };
 pub use daemon::{
     AdoptRequest, AdoptResult, CONFIRMATION_TIMEOUT, Daemon, Listed, OverrideRefused,

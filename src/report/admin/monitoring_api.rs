@@ -11,7 +11,9 @@ use hyper::header::{self, HeaderMap};
 use serde_json::json;
 
 use super::context::Context;
-use super::http::{Reply, TEXT, header_items, json, parameter, problem, reply, with_header};
+use super::http::{
+    Reply, TEXT, header_items, in_pieces, json, parameter, problem, reply, with_header,
+};
 use crate::status::{ProblemKind, Summary, VipState};
 use crate::telemetry::MetricsFormat;
 
@@ -125,13 +127,13 @@ pub(super) fn metrics(headers: &HeaderMap, context: &Context) -> Reply {
     } else {
         (MetricsFormat::Text, PROMETHEUS_TEXT)
     };
-    let text = context.daemon.metrics(format, context.requests.counts());
+    let texts = context.daemon.metrics(format, context.requests.counts());
     if !accepts_gzip(headers) {
-        return reply(StatusCode::OK, content_type, text);
+        return in_pieces(content_type, texts);
     }
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    let body = encoder
-        .write_all(text.as_bytes())
+    let body = (texts.into_iter())
+        .try_for_each(|text| encoder.write_all(text.as_bytes()))
         .and_then(|()| encoder.finish())
         .expect("a Vec takes all");
     let reply = reply(StatusCode::OK, content_type, body);

@@ -12,7 +12,7 @@ use super::daemon::{
     AdoptRequest, CONFIRMATION_TIMEOUT, Daemon, Listed, OverrideRefused, QUESTION_TIMEOUT,
     ReloadResult,
 };
-use super::http::{JSON, Reply, closing, is_media_type, json, parameter, problem};
+use super::http::{JSON, Reply, closing, is_media_type, json, parameter, problem, reply};
 use super::overrides::OverrideRequest;
 use crate::status::ClientFilter;
 use chinthe_config::{is_name, parse_network};
@@ -165,7 +165,7 @@ pub(super) async fn reload(
 
 pub(super) async fn baseline(daemon: &dyn Daemon) -> Reply {
     match result_within(REPLY_TIMEOUT, daemon.baseline()).await {
-        Some(baseline) => json(&baseline),
+        Some(baseline) => reply(StatusCode::OK, JSON, baseline),
         None => unavailable("the node did not answer in time"),
     }
 }

@@ -1,12 +1,13 @@
 //! The status page: the verdict and the problems first, then the holder of each VIP, nodes,
 //! services, and the latest events.
 //!
-//! The server renders the complete document. With the script ([`SCRIPT`]), the browser fetches it
+//! The server renders the document, without the backends that are folded away. With the script ([`SCRIPT`]), the browser fetches it
 //! again after each event and updates what has changed. Without a script, the page reloads itself.
 //! Names from other nodes are untrusted text; the template escapes them.
 
 mod clients;
 mod controls;
+mod selection;
 mod tables;
 
 use hyper::body::Bytes;
@@ -15,6 +16,7 @@ use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, html};
 use tracing::Level;
 
+use self::selection::Selection;
 use self::tables::or_dash;
 use super::context::Context;
 use super::http::{Reply, reply, with_header};
@@ -43,7 +45,7 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'";
 
-pub(super) fn page(context: &Context, reader: Reader, may_write: bool) -> Reply {
+pub(super) fn page(query: &str, context: &Context, reader: Reader, may_write: bool) -> Reply {
     let status = reader.status(context.daemon.status());
     let (last_event, records) = context.events.latest(MERGED_EVENTS);
     let records = records.into_iter().map(|record| reader.event(record));
@@ -52,6 +54,7 @@ pub(super) fn page(context: &Context, reader: Reader, may_write: bool) -> Reply 
     events.truncate(EVENTS);
     let page = Page {
         status: &status,
+        selection: &Selection::new(query, &status.services),
         overrides: &context.daemon.overrides(),
         has_token: may_write && context.token.is_some(),
         is_operator: matches!(reader, Reader::Operator),
@@ -93,6 +96,7 @@ fn secured(content_type: &'static str, body: impl Into<Bytes>) -> Reply {
 
 struct Page<'a> {
     status: &'a Status,
+    selection: &'a Selection,
     overrides: &'a OverrideList,
     /// Whether this node accepts changes from the page.
     has_token: bool,
@@ -137,7 +141,7 @@ fn document(page: &Page<'_>) -> Markup {
                     (tables::overrides(status))
                     (tables::nodes(status))
                     section #clients data-live aria-label="Clients" {}
-                    @for service in &status.services { (tables::service(service, status, page.now)) }
+                    @for service in &status.services { (tables::service(service, status, page.selection, page.now)) }
                     div.pair {
                         (node(status))
                         (events(page.events))

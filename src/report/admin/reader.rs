@@ -4,6 +4,8 @@
 //! user can reach the TCP port, so only operators get that output. The others get the exit status. The
 //! addresses of clients are personal data, and only for operators, too.
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::overrides::OverrideList;
@@ -37,12 +39,11 @@ impl Reader {
         for block in status.overrides.iter_mut().filter(|entry| entry.is_block) {
             (block.target, block.reason) = ("a client".into(), None);
         }
-        // Through JSON, so that no field is forgotten.
-        let mut json = serde_json::to_value(&status).expect("a status can be written as JSON");
-        if remove_from_texts(&mut json) {
-            serde_json::from_value(json).unwrap_or_default()
-        } else {
-            status
+        // One failed command among 10,000 backends must not make all of them slow.
+        let services = std::mem::take(&mut status.services).into_iter();
+        Status {
+            services: services.map(without_outputs).collect(),
+            ..without_outputs(status)
         }
     }
 
@@ -123,22 +124,30 @@ fn remove_from_failure(failure: &mut CommandFailure) {
     }
 }
 
-/// Returns whether any text had an output.
-fn remove_from_texts(json: &mut Value) -> bool {
-    let remove = |found, value| remove_from_texts(value) || found;
+/// Goes through JSON, so that no field is forgotten.
+fn without_outputs<T: Serialize + DeserializeOwned + Default>(value: T) -> T {
+    let text = serde_json::to_string(&value).expect("a status can be written as JSON");
+    if !text.contains(OUTPUT) && !text.contains(CLIENTS) {
+        return value;
+    }
+    let mut json = serde_json::from_str(&text).unwrap_or_default();
+    remove_from_texts(&mut json);
+    serde_json::from_value(json).unwrap_or_default()
+}
+
+fn remove_from_texts(json: &mut Value) {
     match json {
         Value::String(text) => remove_from_text(text),
-        Value::Array(values) => values.iter_mut().fold(false, remove),
-        Value::Object(fields) => fields.values_mut().fold(false, remove),
-        Value::Null | Value::Bool(_) | Value::Number(_) => false,
+        Value::Array(values) => values.iter_mut().for_each(remove_from_texts),
+        Value::Object(fields) => fields.values_mut().for_each(remove_from_texts),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
 }
 
-fn remove_from_text(text: &mut String) -> bool {
+fn remove_from_text(text: &mut String) {
     let after_clients = text.find(CLIENTS).map(|at| at + CLIENTS.len());
     let start = text.find(OUTPUT).into_iter().chain(after_clients).min();
     text.truncate(start.unwrap_or(text.len()));
-    start.is_some()
 }
 
 #[cfg(test)]

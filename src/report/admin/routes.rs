@@ -250,7 +250,7 @@ fn read(path: &str, request: &Request<Incoming>, client: &Client, context: &Cont
         Rights::UpTo(Access::Write) | Rights::TokenOrNodeAccess
     );
     match path {
-        "/" => page::page(context, reader, may_write),
+        "/" => page::page(query, context, reader, may_write),
         "/livez" => monitoring_api::livez(context),
         "/readyz" => monitoring_api::readyz(query, context),
         "/active" => monitoring_api::active(query, context),

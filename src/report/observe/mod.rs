@@ -21,7 +21,7 @@ pub use self::members::member_statuses;
 pub use self::outages::add_outages_to_status;
 pub use self::overrides::{list_overrides, override_entry, overrides_of_target};
 pub use self::problem_watch::ProblemWatch;
-pub use self::services::{ConnectionCounts, address_count_id};
+pub use self::services::{ConnectionCounts, address_count_id, backends_in_status_of};
 
 use self::overrides::override_statuses;
 use self::problem_watch::merge_cluster_problems;
@@ -40,7 +40,8 @@ const MAX_AGE: Duration = Duration::from_millis(1800);
 
 /// Builds the status from a snapshot, the proxy's `counters`, the connection counts that the other
 /// nodes have `published`, and the problems that this node has found (`own`). With
-/// `backend`, it has only the backends of that name, and a usable one beside each.
+/// `backend`, it has only `SERVICE/BACKEND` or `*/BACKEND` with their services, and a usable one beside
+/// each. An empty name selects all services without their backends.
 pub fn build_status(
     snapshot: &Snapshot,
     counters: &Counters,
@@ -110,6 +111,9 @@ pub fn build_status(
         },
     };
     add_outages_to_status(&mut status, config, &problems);
+    if backend.is_some_and(|name| !name.is_empty()) {
+        status.services.retain(|one| !one.backends.is_empty());
+    }
     status
 }
 

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::status::{self, Problem, Snapshot, role_mismatch_check_failure};
 use chinthe_config::{self as config, Forward, Transport};
-use chinthe_core::{AdminState, BackendObservation, EndpointId, ServiceObservation, Verdict};
+use chinthe_core::{
+    AdminState, BackendId, BackendObservation, EndpointId, ServiceObservation, Verdict,
+};
 use chinthe_proxy::Counters;
 
 /// A node's connection counts by the id of a service or backend, as (open now, total since the
@@ -40,6 +42,33 @@ pub(super) fn service_statuses(
     enabled.chain(disabled).collect()
 }
 
+/// The backends that a status about `SERVICE/BACKEND` or `*/BACKEND` has.
+pub fn backends_in_status_of(snapshot: &Snapshot, name: &str) -> Vec<BackendId> {
+    let services = snapshot.observed_services();
+    services
+        .flat_map(|(service, observed)| select_backends(service, observed, name))
+        .collect()
+}
+
+/// The backend that `name` selects in `service`, and a usable one, which shows that it isn't the last.
+fn select_backends(
+    service: &config::Service,
+    observed: &ServiceObservation,
+    name: &str,
+) -> Vec<BackendId> {
+    let (service_name, name) = name.split_once('/').unwrap_or_default();
+    if ![&*service.name, "*"].contains(&service_name) {
+        return Vec::new();
+    }
+    let named = chinthe_wire::backend_id(&service.name, name);
+    if service.backends.iter().all(|one| one.id != named) {
+        return Vec::new();
+    }
+    let mut others = observed.backends.iter().filter(|one| one.id != named);
+    let spare = others.find(|one| one.is_usable).map(|one| one.id);
+    spare.into_iter().chain([named]).collect()
+}
+
 fn service_status(
     snapshot: &Snapshot,
     service: &config::Service,
@@ -49,15 +78,10 @@ fn service_status(
     own: &BTreeSet<&Problem>,
     name: Option<&str>,
 ) -> status::Service {
-    let all = || service.backends.iter().zip(&observed.backends);
-    let is_named = |backend: &config::Backend| name.is_none_or(|name| backend.name == name);
-    // It shows whether the named one is the last usable backend.
-    let spare = all()
-        .find(|(configured, backend)| backend.is_usable && !is_named(configured))
-        .filter(|_| service.backends.iter().any(is_named))
-        .map(|(configured, _)| configured.id);
+    let all = || service.backends.iter().zip(&*observed.backends);
+    let selected = name.map(|name| select_backends(service, observed, name));
     let backends = all()
-        .filter(|(configured, _)| is_named(configured) || Some(configured.id) == spare)
+        .filter(|(one, _)| selected.as_ref().is_none_or(|ids| ids.contains(&one.id)))
         .map(|(configured, backend)| {
             backend_status(
                 snapshot,

@@ -105,49 +105,51 @@ impl HealthCounters {
 
     pub(super) fn add_to(&self, families: &mut Families<'_>) {
         let name = [("service", &*self.service), ("backend", &*self.backend)];
-        let with = |label, value| [name[0], name[1], (label, value)];
         let counts = *self.counts();
+        families.with_labels(&name, |families| add_counts(families, &counts));
+    }
+}
 
-        for (to, count) in Verdict::VARIANTS.iter().zip(counts.transitions) {
-            families.add(
-                "chinthe_backend_transitions_total",
-                &with("to", to.as_str()),
-                count,
-                "Changes of this node's verdict on the backend.",
-            );
-        }
+fn add_counts(families: &mut Families<'_>, counts: &Counts) {
+    for (to, count) in Verdict::VARIANTS.iter().zip(counts.transitions) {
         families.add(
-            "chinthe_backend_last_transition_timestamp_seconds",
-            &name,
-            counts.changed_at,
-            "When this node's verdict on the backend last changed, or the daemon started.",
-        );
-        families.add(
-            "chinthe_backend_downtime_seconds_total",
-            &name,
-            counts.downtime().as_secs_f64(),
-            "How long the backend has been down for this node, in total.",
-        );
-        let failures = counts.failures.named().enumerate();
-        let failures = failures.filter(|(kind, (_, count))| counts.can_occur[*kind] || *count > 0);
-        for (result, count) in [("success", counts.successes)]
-            .into_iter()
-            .chain(failures.map(|(_, named)| named))
-        {
-            families.add(
-                "chinthe_backend_checks_total",
-                &with("result", result),
-                count,
-                "Health checks of the backend by this node, by result.",
-            );
-        }
-        families.add(
-            "chinthe_backend_check_duration_seconds",
-            &name,
-            counts.check_duration.as_secs_f64(),
-            "Duration of this node's last successful health check.",
+            "chinthe_backend_transitions_total",
+            &[("to", to.as_str())],
+            count,
+            "Changes of this node's verdict on the backend.",
         );
     }
+    families.add(
+        "chinthe_backend_last_transition_timestamp_seconds",
+        &[],
+        counts.changed_at,
+        "When this node's verdict on the backend last changed, or the daemon started.",
+    );
+    families.add(
+        "chinthe_backend_downtime_seconds_total",
+        &[],
+        counts.downtime().as_secs_f64(),
+        "How long the backend has been down for this node, in total.",
+    );
+    let failures = counts.failures.named().enumerate();
+    let failures = failures.filter(|(kind, (_, count))| counts.can_occur[*kind] || *count > 0);
+    for (result, count) in [("success", counts.successes)]
+        .into_iter()
+        .chain(failures.map(|(_, named)| named))
+    {
+        families.add(
+            "chinthe_backend_checks_total",
+            &[("result", result)],
+            count,
+            "Health checks of the backend by this node, by result.",
+        );
+    }
+    families.add(
+        "chinthe_backend_check_duration_seconds",
+        &[],
+        counts.check_duration.as_secs_f64(),
+        "Duration of this node's last successful health check.",
+    );
 }
 
 fn can_occur(result: FailureKind, backend: &config::Backend) -> bool {

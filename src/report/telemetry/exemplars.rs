@@ -40,6 +40,9 @@ impl Exemplars {
 
     /// The exemplars of one series, the newest first.
     pub(super) fn of<'a>(&self, series: impl Iterator<Item = &'a str>) -> Vec<Exemplar> {
+        if self.0.is_empty() {
+            return Vec::new();
+        }
         let latest = self.0.get(&series.map(str::to_owned).collect::<Vec<_>>());
         latest.into_iter().flatten().copied().collect()
     }

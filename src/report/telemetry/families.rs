@@ -31,8 +31,21 @@ pub(super) struct Families<'a> {
     /// Decides by a metric family's name whether the scrape includes it.
     is_shown: &'a dyn Fn(&str) -> bool,
     exemplars: Exemplars,
-    /// The text of each family, by name.
-    texts: BTreeMap<String, String>,
+    list: Vec<Family>,
+    positions: BTreeMap<String, usize>,
+    /// The position of the family that got the latest series.
+    latest: usize,
+    /// See [`with_labels`](Self::with_labels). Each label ends with a comma.
+    common_labels: String,
+}
+
+struct Family {
+    name: String,
+    /// `None` if the scrape doesn't include the family.
+    text: Option<String>,
+    /// The position of the family that got a series after this one. All backends add theirs in the
+    /// same order, so this saves nearly each search.
+    next: usize,
 }
 
 impl<'a> Families<'a> {
@@ -50,18 +63,26 @@ impl<'a> Families<'a> {
             format,
             is_shown,
             exemplars,
-            texts: BTreeMap::new(),
+            list: Vec::new(),
+            positions: BTreeMap::new(),
+            latest: 0,
+            common_labels: String::new(),
         }
     }
 
-    /// All families, in the order of their names.
-    pub(super) fn into_text(self) -> String {
+    /// The text of each family, in the order of their names.
+    pub(super) fn into_texts(mut self) -> Vec<String> {
         let end = (self.format == MetricsFormat::OpenMetrics).then(|| "# EOF\n".to_owned());
-        self.texts
-            .into_values()
-            .chain(end)
-            .collect::<Vec<_>>()
-            .concat()
+        let positions = self.positions.into_values();
+        let texts = positions.filter_map(|position| self.list[position].text.take());
+        texts.chain(end).collect()
+    }
+
+    /// Puts `labels` before those of each series that `add` adds. These series get no exemplars.
+    pub(super) fn with_labels(&mut self, labels: Labels<'_>, add: impl FnOnce(&mut Self)) {
+        write_labels(&mut self.common_labels, labels);
+        add(self);
+        self.common_labels.clear();
     }
 
     /// Adds a series to a counter if the name ends with `_total`, else to a gauge.
@@ -77,8 +98,15 @@ impl<'a> Families<'a> {
         } else {
             "gauge"
         };
-        if let Some(text) = self.family(name, kind, help) {
-            write_sample(text, [name, ""], labels, value.as_f64());
+        let position = self.find_family(name, kind, help);
+        if let Some(text) = &mut self.list[position].text {
+            write_sample(
+                text,
+                [name, ""],
+                &self.common_labels,
+                labels,
+                value.as_f64(),
+            );
             text.push('\n');
         }
     }
@@ -129,9 +157,12 @@ impl<'a> Families<'a> {
         let exemplars = self
             .exemplars
             .of(iter::once(name).chain(labels.iter().map(|(_, value)| *value)));
-        let Some(text) = self.family(name, "histogram", help) else {
+        let position = self.find_family(name, "histogram", help);
+        let Some(text) = &mut self.list[position].text else {
             return;
         };
+        let mut common = self.common_labels.clone();
+        write_labels(&mut common, labels);
         let mut below = f64::NEG_INFINITY;
         for (bound, count) in buckets.chain([(f64::INFINITY, count)]) {
             // Write the bound with a decimal point, as `OpenMetrics` demands. The text format gets
@@ -144,7 +175,8 @@ impl<'a> Families<'a> {
             write_sample(
                 text,
                 [name, "_bucket"],
-                &[labels, &[("le", &le)]].concat(),
+                &common,
+                &[("le", &le)],
                 count.as_f64(),
             );
             let latest = exemplars
@@ -155,50 +187,80 @@ impl<'a> Families<'a> {
             below = bound;
         }
         for (suffix, value) in [("_sum", sum), ("_count", count.as_f64())] {
-            write_sample(text, [name, suffix], labels, value);
+            write_sample(text, [name, suffix], &common, &[], value);
             text.push('\n');
         }
     }
 
-    /// The text of a metric family so far, which begins with its `HELP` and `TYPE` lines. `None` if
-    /// the family isn't shown.
-    fn family(&mut self, name: &str, kind: &str, help: &str) -> Option<&mut String> {
-        if (self.is_shown)(name) && !self.texts.contains_key(name) {
+    /// The position of a family. A new one begins with its `HELP` and `TYPE` lines.
+    fn find_family(&mut self, name: &str, kind: &str, help: &str) -> usize {
+        if let Some(latest) = self.list.get(self.latest) {
+            if latest.name == name {
+                return self.latest;
+            }
+            if self.list[latest.next].name == name {
+                self.latest = latest.next;
+                return self.latest;
+            }
+        }
+        let position = self.positions.get(name).copied().unwrap_or_else(|| {
             let family = match self.format {
                 MetricsFormat::Text => name,
                 // In `OpenMetrics` only the series of a counter end with `_total`, not its family's
                 // name.
                 MetricsFormat::OpenMetrics => name.trim_end_matches("_total"),
             };
-            self.texts.insert(
-                name.into(),
-                format!("# HELP {family} {help}\n# TYPE {family} {kind}\n"),
-            );
-        }
-        self.texts.get_mut(name)
+            let head = || format!("# HELP {family} {help}\n# TYPE {family} {kind}\n");
+            self.positions.insert(name.into(), self.list.len());
+            self.list.push(Family {
+                name: name.into(),
+                text: (self.is_shown)(name).then(head),
+                next: 0,
+            });
+            self.list.len() - 1
+        });
+        self.list[self.latest].next = position;
+        self.latest = position;
+        position
     }
 }
 
 /// Writes one sample without the newline. `name` is the family's name and a suffix such as
-/// `_bucket`.
-fn write_sample(text: &mut String, name: [&str; 2], labels: Labels<'_>, value: f64) {
+/// `_bucket`. The `common` labels are written already.
+fn write_sample(text: &mut String, name: [&str; 2], common: &str, labels: Labels<'_>, value: f64) {
     text.extend(name);
-    for (index, (name, value)) in labels.iter().enumerate() {
-        text.extend([if index == 0 { "{" } else { "," }, name, "=\""]);
-        if value.contains(['\\', '"', '\n']) {
-            text.push_str(
-                &value
-                    .replace('\\', "\\\\")
-                    .replace('"', "\\\"")
-                    .replace('\n', "\\n"),
-            );
+    if !common.is_empty() || !labels.is_empty() {
+        text.push('{');
+        text.push_str(common);
+        write_labels(text, labels);
+        text.pop();
+        text.push('}');
+    }
+    text.push(' ');
+    // Most values are whole numbers, which take a fraction of the time.
+    let whole = value as u64;
+    if (whole as f64).to_bits() == value.to_bits() {
+        text.push_str(itoa::Buffer::new().format(whole));
+    } else {
+        write!(text, "{value}").expect("a String accepts all text");
+    }
+}
+
+/// Writes each label with a comma behind it.
+fn write_labels(text: &mut String, labels: Labels<'_>) {
+    for (name, value) in labels {
+        text.extend([name, "=\""]);
+        if value
+            .bytes()
+            .any(|byte| matches!(byte, b'\\' | b'"' | b'\n'))
+        {
+            let escaped = value.replace('\\', "\\\\").replace('"', "\\\"");
+            text.push_str(&escaped.replace('\n', "\\n"));
         } else {
             text.push_str(value);
         }
-        text.push('"');
+        text.push_str("\",");
     }
-    let end = if labels.is_empty() { "" } else { "}" };
-    write!(text, "{end} {value}").expect("a String accepts all text");
 }
 
 /// A value that can be written as a metric's sample.
@@ -256,7 +318,7 @@ mod tests {
             sum: Duration::from_millis(61_300),
         };
         families.add_durations("c_seconds", &[("y", "z")], BOUNDS, &durations, "Three.");
-        families.into_text()
+        families.into_texts().concat()
     }
 
     const BODY: &str = "\

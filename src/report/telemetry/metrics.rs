@@ -191,13 +191,13 @@ impl Metrics {
             .for_each(|(id, counters)| counters.set_down(is_down(*id)));
     }
 
-    /// All metrics as text, by name.
+    /// All metrics by name, as the pieces of one text.
     pub fn render(
         &self,
         format: MetricsFormat,
         status: &Status,
         daemon: &DaemonCounters,
-    ) -> String {
+    ) -> Vec<String> {
         let holds_vip =
             status.vips.is_empty() || status.vips.iter().any(|vip| vip.state == VipState::Active);
         let is_shown = |name: &str| match self.options.detail {
@@ -208,7 +208,7 @@ impl Metrics {
         };
         let mut families = Families::new(format, &is_shown, &lock(&self.exemplars));
         self.collect(status, daemon, &mut families);
-        families.into_text()
+        families.into_texts()
     }
 
     fn collect(&self, status: &Status, daemon: &DaemonCounters, families: &mut Families<'_>) {

@@ -29,7 +29,10 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status, daemon: &DaemonC
         add_service(families, service, status.proxy.connections_limit);
         add_limit_near(families, service, status);
         for backend in &service.backends {
-            add_backend(families, service, backend, &status.node);
+            let name = [("service", &*service.name), ("backend", &backend.name)];
+            families.with_labels(&name, |families| {
+                add_backend(families, service, backend, &status.node);
+            });
         }
     }
 }
@@ -523,16 +526,14 @@ fn special_state(backend: &Backend) -> Option<&'static str> {
 }
 
 fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend, node: &str) {
-    let name = [("service", &*service.name), ("backend", &backend.name)];
-    let with = |label, value| [name[0], name[1], (label, value)];
     let traffic = backend.traffic();
 
     for &state in AdminState::VARIANTS {
-        families.add("chinthe_backend_admin_state", &with("state", state.as_str()), state == backend.admin,
+        families.add("chinthe_backend_admin_state", &[("state", state.as_str())], state == backend.admin,
             "State that operators have set for the backend: 1 for the current one, 0 for the others.");
     }
     if let Some(state) = special_state(backend) {
-        families.add("chinthe_backend_state_info", &with("state", state), 1,
+        families.add("chinthe_backend_state_info", &[("state", state)], 1,
             "A state of the backend that `chinthe_backend_check_up` doesn't show: `maint`, `other_role` or `silent`; always 1, and no series in another state.");
     }
     for &verdict in Verdict::VARIANTS {
@@ -543,7 +544,7 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
             .count();
         families.add(
             "chinthe_backend_views",
-            &with("verdict", verdict.as_str()),
+            &[("verdict", verdict.as_str())],
             members,
             "Members by their verdict on the backend, this node included.",
         );
@@ -555,7 +556,7 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
     {
         families.add(
             "chinthe_backend_address_up",
-            &with("address", &endpoint.address),
+            &[("address", &endpoint.address)],
             endpoint.health == Verdict::Up,
             "Whether an address is up according to this node's own health checks. Only for the present addresses of a backend's name.",
         );
@@ -563,7 +564,7 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
     for (reason, attempts) in traffic.connect_failures.named() {
         families.add(
             "chinthe_backend_connect_failures_total",
-            &with("reason", reason),
+            &[("reason", reason)],
             attempts,
             "Attempts to connect to the backend that failed, by reason.",
         );
@@ -571,13 +572,13 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
     for (direction, bytes) in [("in", traffic.bytes.received), ("out", traffic.bytes.sent)] {
         families.add(
             "chinthe_backend_bytes_total",
-            &with("direction", direction),
+            &[("direction", direction)],
             bytes,
             "Bytes relayed from clients to the backend (in) and back (out).",
         );
     }
     families.add_all(
-        &name,
+        &[],
         &[
             (
                 "chinthe_backend_up",
@@ -626,20 +627,20 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
         .connections_limit
         .zip(backend.connections_limit_used)
     {
-        families.add("chinthe_backend_connections_limit", &name, limit,
+        families.add("chinthe_backend_connections_limit", &[], limit,
             "Connections that all nodes together may have to the backend. Only for a backend with a limit.");
-        families.add("chinthe_backend_connections_limit_used", &name, used,
+        families.add("chinthe_backend_connections_limit_used", &[], used,
             "Connections of all nodes that count against the backend's limit. Each node reports the cluster's sum.");
     }
     if !service.is_relayed {
         return;
     }
-    families.add("chinthe_backend_silent", &name, backend.silent,
+    families.add("chinthe_backend_silent", &[], backend.silent,
         "Whether the last 10 clients, over at least 10 s, have sent the backend something and got no byte from it. Only for proxied TCP.");
     for (end, connections) in traffic.endings.named() {
         families.add(
             "chinthe_backend_connections_closed_total",
-            &with("end", end),
+            &[("end", end)],
             connections,
             "Proxied TCP connections to the backend that have ended, by how they ended.",
         );
@@ -651,7 +652,7 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
     };
     families.add_durations(
         "chinthe_backend_first_byte_seconds",
-        &name,
+        &[],
         &[],
         &first_bytes,
         "Time to the backend's first byte, as a sum and a count. The service has the buckets.",

@@ -239,8 +239,8 @@ impl Applier {
             };
             tried.forecast =
                 doctor::as_daemon(&self.path, &config, || trial.run_and_forecast(&baseline))?;
-            let (_, status) = admin::fetch_status(&server)?;
-            let additions = doctor::examine_additions(&self.path, config.clone(), &status)?;
+            let additions =
+                doctor::examine_additions(&self.path, config.clone(), &server, &baseline)?;
             tried
                 .forecast
                 .add_firewall_effects(&config, &baseline, &additions.effects);

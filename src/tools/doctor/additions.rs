@@ -5,10 +5,11 @@ use std::path::Path;
 
 use super::firewall::{self, forwarding};
 use super::{Case, Finding, Level};
-use chinthe_config::{Config, Failure, Forward, Service};
-use chinthe_node::trial::FirewallEffects;
+use chinthe_config::{Config, ErrorReport, Failure, Forward, Service};
+use chinthe_node::trial::{Baseline, FirewallEffects};
 use chinthe_privileged::launcher::privileges::User;
-use chinthe_report::status::{self, Status};
+use chinthe_report::admin::{AdminServer, fetch_status, fetch_status_of};
+use chinthe_report::status;
 
 /// The result of [`examine_additions`].
 pub(crate) struct Additions {
@@ -54,13 +55,19 @@ impl<'a> From<&'a Service> for RunningService<'a> {
     }
 }
 
-/// Examines the firewall for what `config` has, and the status from `before` a reload has not.
+/// Examines the firewall for what `config` has, and the daemon at `server` has not yet.
 pub(crate) fn examine_additions(
     file: &Path,
     config: Config,
-    before: &Status,
-) -> Result<Additions, Failure> {
-    let case = Case::new(file, config, Some(&before.node))?;
+    server: &AdminServer,
+    baseline: &Baseline,
+) -> Result<Additions, ErrorReport> {
+    let mut before = fetch_status_of(server, "")?;
+    // Only the backends of forwarded services concern the firewall.
+    if before.services.iter().any(|service| service.is_forwarded) {
+        before = fetch_status(server)?;
+    }
+    let case = Case::without_daemon(file, config, Some(&before.node))?;
     let running = before
         .services
         .iter()
@@ -71,7 +78,7 @@ pub(crate) fn examine_additions(
         .filter(|service| has_additions(service, &running))
         .collect::<Vec<_>>();
     let mut findings = forwarding::check_firewall(&case, &added);
-    findings.extend(firewall::check_additions(&case, before));
+    findings.extend(firewall::check_additions(&case, &before, baseline));
     findings.retain(|finding| finding.level >= Level::Note);
     let effects = effects(&case, &running);
     Ok(Additions { findings, effects })

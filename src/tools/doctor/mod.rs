@@ -42,7 +42,7 @@ use chinthe_config::interfaces::{Interface, find_defaults, set_defaults};
 use chinthe_config::{self as config, Config, Failure, Identity};
 use chinthe_node::trial::{self, Baseline};
 use chinthe_privileged::launcher::privileges::User;
-use chinthe_report::admin::{ServerAddress, fetch_baseline, fetch_status};
+use chinthe_report::admin::{ServerAddress, fetch_baseline, fetch_status, fetch_status_of};
 use chinthe_report::status::{Problem, ProblemText, Status};
 
 pub(crate) use self::additions::{examine_additions, find_firewall_effects};
@@ -499,8 +499,7 @@ fn running_name(config: &Config) -> Option<String> {
         return None;
     }
     let socket = ServerAddress::Socket(config.admin.socket.clone()?);
-    let (_, status) = fetch_status(&socket.into()).ok()?;
-    Some(status.node)
+    Some(fetch_status_of(&socket.into(), "").ok()?.node)
 }
 
 /// The status of the daemon that runs this node on this host.
@@ -510,9 +509,7 @@ fn running_daemon(config: &Config, identity: &Identity) -> (Option<Status>, bool
         .peekable();
     let accepts = |path| std::os::unix::net::UnixStream::connect(path).is_ok();
     let hangs = statuses.peek().is_none() && config.admin.socket.as_ref().is_some_and(accepts);
-    let own = statuses
-        .map(|(_, status)| status)
-        .find(|status| status.node == identity.name);
+    let own = statuses.find(|status| status.node == identity.name);
     (own, hangs)
 }
 

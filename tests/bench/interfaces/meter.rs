@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use chinthe_lab::{Machine, holds_within};
+use chinthe_lab::Machine;
 use serde::{Deserialize, Serialize};
 
 use crate::process::Family;
@@ -17,11 +17,13 @@ pub(crate) const AT_REST: &str = "at rest";
 pub(crate) const MEMORY: &str = "memory";
 pub(crate) const PAGE_SIZE: &str = "size of the page";
 
+/// What Prometheus asks for.
+pub(crate) const COMPRESSED_METRICS: &str = "/metrics with gzip";
+
 /// The work that follows an answer, such as the gossip of a change, counts for this long.
 const AFTERMATH: Duration = Duration::from_millis(250);
 /// The first announcements, and the frequent gossip of a new cluster, are over after this time.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
-const TIME_AT_REST: Duration = Duration::from_secs(30);
 
 /// The figure of each row.
 pub(crate) type Figures = BTreeMap<String, f64>;
@@ -36,6 +38,14 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
+    const fn settle_time(&self) -> Duration {
+        if self.is_smoke {
+            AFTERMATH
+        } else {
+            SETTLE_TIME
+        }
+    }
+
     pub(crate) fn has(&self, row: &str) -> bool {
         self.only.is_empty() || self.only.iter().any(|one| one == row)
     }
@@ -54,20 +64,15 @@ impl<'a> Meter<'a> {
     /// Measures the CPU time of all `servers` together, in percent of a core.
     pub(crate) fn at_rest(servers: Vec<u32>, plan: &'a Plan) -> Result<Figures> {
         let meter = Self::new(servers, plan);
-        let (before, window) = if plan.is_smoke {
-            (AFTERMATH, AFTERMATH)
-        } else {
-            (SETTLE_TIME, TIME_AT_REST)
-        };
-        holds_within(before, || false);
+        pause(plan.settle_time());
+        let window = plan.settle_time() * 2;
         Ok([(AT_REST.into(), meter.load_within(window)? * 100.0)].into())
     }
 
-    /// Begins with the memory of `servers`, and with their CPU time without requests.
+    /// Begins with the CPU time of `servers` without requests.
     pub(crate) fn start(servers: Vec<u32>, plan: &'a Plan) -> Result<Self> {
         let mut meter = Self::new(servers, plan);
-        let seconds = if plan.is_smoke { 0 } else { 5 };
-        holds_within(Duration::from_secs(seconds), || false);
+        pause(plan.settle_time() / 3);
         let loads = (0..plan.runs).map(|_| meter.load_within(AFTERMATH));
         meter.idle_load = median(loads.collect::<Result<_>>()?);
         Ok(meter)
@@ -85,6 +90,7 @@ impl<'a> Meter<'a> {
     /// Records the memory as it is now, so with all that the earlier requests have left behind.
     pub(crate) fn record_memory(&mut self) -> Result<()> {
         if self.plan.has(MEMORY) {
+            pause(self.plan.settle_time() / 4);
             let memory = self.servers.iter().map(|id| Family::of(*id).memory());
             let megabytes = memory.sum::<Result<u64>>()? as f64 / 1e6;
             self.figures.insert(MEMORY.into(), megabytes);
@@ -134,14 +140,14 @@ impl<'a> Meter<'a> {
     fn run(&self, command: Command) -> Result<()> {
         run(command)?;
         if !self.plan.is_smoke {
-            holds_within(AFTERMATH, || false);
+            pause(AFTERMATH);
         }
         Ok(())
     }
 
     fn load_within(&self, window: Duration) -> Result<f64> {
         let (before, began) = (self.cpu_of_servers()?, Instant::now());
-        std::thread::park_timeout(window);
+        pause(window);
         let spent = self.cpu_of_servers()?.saturating_sub(before);
         Ok(spent.div_duration_f64(began.elapsed()))
     }
@@ -170,7 +176,7 @@ pub(crate) fn run(mut command: Command) -> Result<()> {
 /// Runs a command that only prepares a measured one, and waits for what follows from it.
 pub(crate) fn prepare(command: Command) -> Result<()> {
     run(command)?;
-    holds_within(AFTERMATH, || false);
+    pause(AFTERMATH);
     Ok(())
 }
 
@@ -179,6 +185,14 @@ pub(crate) fn curl(machine: &Machine, path: &str) -> Command {
     curl.args(["--silent", "--show-error", "--fail", "--noproxy", "*"])
         .arg(format!("http://{ADMIN}{path}"));
     curl
+}
+
+#[allow(
+    clippy::disallowed_methods,
+    reason = "polling would keep the processor awake, and so make each wake-up cheaper"
+)]
+fn pause(time: Duration) {
+    std::thread::sleep(time);
 }
 
 fn median(mut values: Vec<f64>) -> f64 {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
 
-use crate::meter::{Figures, Meter, Plan, prepare, run};
+use crate::meter::{COMPRESSED_METRICS, Figures, Meter, Plan, curl, prepare, run};
 use crate::shape::{HOLDER, Shape};
 
 const START_TIMEOUT: Duration = Duration::from_secs(180);
@@ -81,6 +81,11 @@ pub(crate) fn measure(
     for path in PATHS {
         meter.time_path(path, holder.machine())?;
     }
+    meter.time(COMPRESSED_METRICS, |_| {
+        let mut curl = curl(holder.machine(), "/metrics");
+        curl.args(["--header", "Accept-Encoding: gzip"]);
+        Ok(curl)
+    })?;
     meter.record_page_size(holder.machine())?;
     for (before, words) in COMMANDS {
         let name = words.split(' ').next().unwrap_or_default();

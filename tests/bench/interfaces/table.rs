@@ -1,11 +1,11 @@
 //! The results as a table, the worst ratio first.
 
-use crate::meter::{AT_REST, Figures, MEMORY, PAGE_SIZE};
+use crate::meter::{AT_REST, COMPRESSED_METRICS, Figures, MEMORY, PAGE_SIZE};
 use crate::shape::Shape;
 
 /// The rows whose answer has all backends, or that read all of them. Any other row should cost the
 /// same with each number of backends.
-const GROWING: [&str; 13] = [
+const GROWING: [&str; 14] = [
     "/",
     "/metrics",
     "/api/v1/status",
@@ -17,6 +17,7 @@ const GROWING: [&str; 13] = [
     "prometheus-config",
     "reload",
     "upgrade",
+    COMPRESSED_METRICS,
     MEMORY,
     PAGE_SIZE,
 ];

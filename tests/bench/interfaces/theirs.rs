@@ -68,7 +68,11 @@ fn start_haproxy(lab: &Lab, machine: &Machine, shape: Shape) -> Result<u32> {
     fs::write(machine.run_directory().join("haproxy.cfg"), shape.haproxy())?;
     let mut haproxy = machine.command("haproxy");
     haproxy.args(["-db", "-f", HAPROXY_FILE]);
-    let id = haproxy.stdout(Stdio::null()).spawn()?.id();
+    let id = haproxy
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()?
+        .id();
     lab.wait_for("HAProxy", START_TIMEOUT, || {
         run(curl(machine, "/livez")).is_ok()
     })?;

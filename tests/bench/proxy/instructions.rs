@@ -261,7 +261,7 @@ pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
         ..Pool::default()
     };
     let before = proxy.loop_counts();
-    proxy.set_pools(Pools::from([(SERVICE, pool)]));
+    proxy.set_pools(Pools::from([(SERVICE, pool.into())]));
     // Two rounds of the worker's loop: the current one and the one that reads the change.
     while proxy
         .loop_counts()

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use chinthe_lab::Sandbox;
+use chinthe_lab::{Lab, Sandbox};
 use chinthe_report::admin::{
     Daemon, EventLog, HostNames, Listed, Listeners, OverrideList, OverrideRequest, OverrideResult,
     ReloadResult, RequestCounts, Sources, Token, read_token, serve,
@@ -26,7 +26,10 @@ use crate::support::browser::Browser;
 use crate::support::cluster;
 use crate::support::harness::{Outcome, Test, test_fn};
 
-pub(super) const TESTS: &[Test] = &[test_fn!(with_100_members_it_updates_within_2_s).heavy()];
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(with_100_members_it_updates_within_2_s).heavy(),
+    test_fn!(folded_backends_arrive_when_they_are_unfolded_or_searched_for).heavy(),
+];
 
 const MEMBERS: usize = 100;
 const VIPS: usize = 10;
@@ -43,19 +46,7 @@ fn with_100_members_it_updates_within_2_s(sandbox: Sandbox) -> Outcome {
     if !is_installed() {
         return Ok(());
     }
-    // Only for its hub, where the browser runs.
-    let lab = cluster::default_cluster(sandbox)
-        .without_daemons()
-        .start()?;
-    let holder = Arc::new(AtomicUsize::new(0));
-    let token = token(&lab.logs().with_file_name("token"))?;
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT))?;
-    let shared_holder = Arc::clone(&holder);
-    // The thread ends with the process of this test.
-    thread::spawn(move || serve_page(listener, shared_holder, token));
-
-    let browser = Browser::start(&lab.logs().with_file_name("browser"))?;
-    browser.open(&format!("http://127.0.0.1:{PORT}/"))?;
+    let (_lab, browser, holder) = open_page(sandbox, BACKENDS)?;
     let count = |selector: &str| {
         browser.run(&format!(
             "return document.querySelectorAll('{selector}').length"
@@ -114,6 +105,54 @@ fn with_100_members_it_updates_within_2_s(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
+fn folded_backends_arrive_when_they_are_unfolded_or_searched_for(sandbox: Sandbox) -> Outcome {
+    if !is_installed() {
+        return Ok(());
+    }
+    let (_lab, browser, _) = open_page(sandbox, 30)?;
+    let rows = |service: &str| {
+        format!(
+            "[...document.querySelectorAll('#service-{service} tbody tr')].filter((row) => row.checkVisibility())"
+        )
+    };
+    // One backend of a service is down at most.
+    let is_folded = format!("{}.length <= 1", rows("service19"));
+    browser.wait_for("a folded service", &is_folded)?;
+    browser.click("#more-service-service19 summary")?;
+    browser.wait_for("all rows", &format!("{}.length === 30", rows("service19")))?;
+    browser.click("#more-service-service19 summary")?;
+    browser.wait_for("no rows", &is_folded)?;
+
+    browser.write("#filter", "Service7/web21")?;
+    let found = format!("{}.map((row) => row.id).join()", rows("service7"));
+    browser.wait_for("the row", &format!("{found} === 'backend-service7/web21'"))?;
+    let errors = browser.console()?;
+    assert!(errors.is_empty(), "{errors:#?}");
+    Ok(())
+}
+
+/// Opens the page of a cluster with so many `backends` in each service. Also returns the number of the
+/// holder.
+fn open_page(
+    sandbox: Sandbox,
+    backends: usize,
+) -> Result<(Lab, Browser, Arc<AtomicUsize>), Box<dyn Error>> {
+    // Only for its hub, where the browser runs.
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
+    let holder = Arc::new(AtomicUsize::new(0));
+    let token = token(&lab.logs().with_file_name("token"))?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT))?;
+    let shared_holder = Arc::clone(&holder);
+    // The thread ends with the process of this test.
+    thread::spawn(move || serve_page(listener, shared_holder, backends, token));
+
+    let browser = Browser::start(&lab.logs().with_file_name("browser"))?;
+    browser.open(&format!("http://127.0.0.1:{PORT}/"))?;
+    Ok((lab, browser, holder))
+}
+
 fn token(path: &Path) -> Result<Token, Box<dyn Error>> {
     fs::write(path, TOKEN)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
@@ -121,7 +160,7 @@ fn token(path: &Path) -> Result<Token, Box<dyn Error>> {
 }
 
 /// Serves the admin interface of a node of that cluster.
-fn serve_page(listener: TcpListener, holder: Arc<AtomicUsize>, token: Token) {
+fn serve_page(listener: TcpListener, holder: Arc<AtomicUsize>, backends: usize, token: Token) {
     let events = EventLog::default();
     for number in 0..500 {
         events.push(event(number));
@@ -129,6 +168,7 @@ fn serve_page(listener: TcpListener, holder: Arc<AtomicUsize>, token: Token) {
     let sources = Sources {
         daemon: Box::new(LargeCluster {
             holder,
+            backends,
             requests: AtomicUsize::new(0),
         }),
         events,
@@ -154,6 +194,7 @@ fn serve_page(listener: TcpListener, holder: Arc<AtomicUsize>, token: Token) {
 struct LargeCluster {
     /// The number of the node that holds all VIPs.
     holder: Arc<AtomicUsize>,
+    backends: usize,
     /// Each request gets a slightly different status.
     requests: AtomicUsize,
 }
@@ -163,11 +204,12 @@ impl Daemon for LargeCluster {
         status(
             self.holder.load(Ordering::Relaxed),
             self.requests.fetch_add(1, Ordering::Relaxed),
+            self.backends,
         )
     }
 
-    fn metrics(&self, _format: MetricsFormat, _requests: RequestCounts) -> String {
-        String::new()
+    fn metrics(&self, _format: MetricsFormat, _requests: RequestCounts) -> Vec<String> {
+        Vec::new()
     }
 
     fn clients(&self, _filter: ClientFilter) -> oneshot::Receiver<Listed<ClientList>> {
@@ -226,7 +268,7 @@ fn event(number: usize) -> Record {
 }
 
 /// A status that differs a little for each request.
-fn status(holder: usize, request: usize) -> Status {
+fn status(holder: usize, request: usize, backends: usize) -> Status {
     let node = |at: usize| format!("node{at:03}");
     let health = |up: bool| if up { "up" } else { "down" };
     let members = (0..MEMBERS).map(|at| {
@@ -247,7 +289,7 @@ fn status(holder: usize, request: usize) -> Status {
         })
     });
     let services = (0..SERVICES).map(|service| {
-        let backends = (0..BACKENDS).map(|at| {
+        let backends = (0..backends).map(|at| {
             let odd = (request + at + service) % MEMBERS;
             let views: serde_json::Map<String, Value> =
                 (0..MEMBERS).map(|member| (node(member), health(member != odd).into())).collect();

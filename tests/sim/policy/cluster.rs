@@ -932,7 +932,7 @@ impl Cluster<'_> {
             return;
         }
         let pool = self.daemon(node).core.services().pool(service_id(port));
-        let mut pool = pool.expect("the service exists");
+        let mut pool = (*pool.expect("the service exists")).clone();
         let turn = self.random.below(pool.targets.len());
         pool.targets.rotate_left(turn);
         pool.targets.append(&mut pool.fallback);

@@ -38,6 +38,21 @@ pub struct Overrides {
     pub(crate) suspended: Option<OverrideStamp>,
 }
 
+/// The backends that the entries of [`Overrides`] name.
+#[derive(Default)]
+pub struct NamedBackends<'a> {
+    of_services: BTreeMap<&'a str, BTreeSet<&'a str>>,
+    everywhere: BTreeSet<&'a str>,
+}
+
+impl NamedBackends<'_> {
+    /// Returns the test whether an entry names a backend of this service.
+    pub fn in_service(&self, service: &str) -> impl Fn(&str) -> bool + use<'_> {
+        let own = self.of_services.get(service);
+        move |name| self.everywhere.contains(name) || own.is_some_and(|own| own.contains(name))
+    }
+}
+
 /// The changes.
 impl Overrides {
     /// Stores an override. Returns `false` if it changes nothing: it is known, replaced or ended
@@ -286,6 +301,26 @@ impl Overrides {
             _none => None,
         };
         (self.admin_state(&target, now), weight)
+    }
+
+    /// The backends with an entry. The many others need no lookup.
+    pub fn named_backends(&self) -> NamedBackends<'_> {
+        let mut named = NamedBackends::default();
+        for (target, _) in self.entries.keys() {
+            match target {
+                OverrideTarget::Backend { service, backend }
+                | OverrideTarget::Address {
+                    service, backend, ..
+                } => named
+                    .of_services
+                    .entry(service)
+                    .or_default()
+                    .insert(backend),
+                OverrideTarget::Everywhere { backend } => named.everywhere.insert(backend),
+                _ => continue,
+            };
+        }
+        named
     }
 
     /// The overrides in force for the addresses of a backend.

@@ -53,9 +53,11 @@ function keepRowInPlace(change) {
   for (const scroller of [row.closest('.wide'), window]) scroller.scrollBy(0, row.getBoundingClientRect().top - before.top);
 }
 
+const filterText = () => byId('filter').value.trim().toLowerCase();
+
 // Leaves only the backends whose service, name or address has the filter's text.
 function filter(page) {
-  const text = byId('filter').value.trim().toLowerCase();
+  const text = filterText();
   for (const service of page.querySelectorAll('.service')) {
     for (const row of service.querySelectorAll('tbody tr')) {
       row.hidden = !`${row.id.slice('backend-'.length)} ${row.firstChild.textContent}`.toLowerCase().includes(text);
@@ -71,6 +73,15 @@ async function fetchPage(headers, path = '/') {
   return new DOMParser().parseFromString(await answer.text(), 'text/html');
 }
 
+// The page with the folded backends that the reader wants: unfolded, searched for, or under the pointer or the focus.
+function selectedPath() {
+  const query = new URLSearchParams({ find: filterText() });
+  for (const { id } of document.querySelectorAll('.service:has(details[open]), .service tr:is(:hover, :focus-within)[id]')) {
+    query.append('show', id.slice(id.indexOf('-') + 1));
+  }
+  return `/?${query}`;
+}
+
 let refreshing = false, refreshAgain = false, timer = 0, lastAnswer = new Date();
 
 async function refresh() {
@@ -79,8 +90,8 @@ async function refresh() {
   clearTimeout(timer);
   const start = performance.now();
   try {
-    const fresh = await fetchPage({});
-    for (const { id } of document.querySelectorAll('details[open]')) fresh.getElementById(id)?.setAttribute('open', '');
+    const fresh = await fetchPage({}, selectedPath());
+    for (const { id, open } of document.querySelectorAll('details')) fresh.getElementById(id)?.toggleAttribute('open', open);
     filter(fresh);
     keepRowInPlace(() => {
       for (const part of ['#seen', 'main']) update(document.querySelector(part), fresh.querySelector(part));
@@ -298,7 +309,8 @@ function start() {
     form.reset();
   });
   byId('forget')?.addEventListener('click', () => { setToken(''); showResult('', 'good'); });
-  byId('filter').addEventListener('input', () => filter(document));
+  byId('filter').addEventListener('input', () => { filter(document); refresh(); });
+  document.querySelector('main').addEventListener('toggle', ({ target }) => target.matches('.service details') && refresh(), { capture: true });
   document.addEventListener('click', ({ target }) => {
     const button = target.closest('button[data-state]');
     if (button) openDialog(button.dataset);

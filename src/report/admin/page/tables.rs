@@ -6,16 +6,13 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 
 use super::controls::{move_button, state_buttons};
+use super::selection::{FIRST_ROWS, Selection};
 use crate::admin::overrides::OverrideList;
 use crate::status::text::{bytes_text, reply_time_text, state_text, vip_state_text};
 use crate::status::{
     AdminState, Backend, Member, MemberState, Override, Problem, Service, Status, SubjectKind,
     Verdict, Vip, VipState, duration_text,
 };
-
-/// The page shows this many backends of a service, and those that need attention. The others are
-/// folded away.
-const BACKENDS: usize = 12;
 
 pub(super) fn vips(status: &Status, overrides: &OverrideList, now: Timestamp) -> Markup {
     html! {
@@ -73,7 +70,7 @@ fn duration(since: Timestamp, now: Timestamp) -> Markup {
 pub(super) fn overrides(status: &Status) -> Markup {
     let (first, others) = status
         .overrides
-        .split_at(status.overrides.len().min(BACKENDS));
+        .split_at(status.overrides.len().min(FIRST_ROWS));
     let table = |entries: &[Override]| {
         html! {
             div.wide tabindex="0" role="region" aria-label=(format!("Overrides from {}", entries[0].target)) {
@@ -183,9 +180,14 @@ fn priority(vip: &Vip, member: &Member) -> Markup {
     }
 }
 
-/// A service with one row for each backend. The rows keep the order of the configuration, so
+/// A service with one row for each selected backend. The rows keep the order of the configuration, so
 /// that a button stays where the operator has seen it.
-pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Markup {
+pub(super) fn service(
+    service: &Service,
+    status: &Status,
+    selection: &Selection,
+    now: Timestamp,
+) -> Markup {
     let (id, title) = (
         format!("service-{}", service.name),
         format!("title-{}", service.name),
@@ -199,25 +201,20 @@ pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Mar
         };
     }
     let rejected = service.traffic.turned_away();
-    let subjects: BTreeSet<_> = status.reports().map(|problem| &problem.subject).collect();
-    let is_folded = |position: usize, backend: &Backend| {
-        let is_down = backend.health == Verdict::Down && !backend.has_other_role;
-        let needs_attention = is_down
-            || backend.is_disputed()
-            || backend.admin != AdminState::Ready
-            || backend
-                .endpoints
-                .iter()
-                .any(|one| one.admin != AdminState::Ready)
-            || subjects.contains(
-                &SubjectKind::Backend.named(&format!("{}/{}", service.name, backend.name)),
-            );
-        position >= BACKENDS && !needs_attention
-    };
-    let rows: Vec<(&Backend, bool)> = (service.backends.iter().enumerate())
-        .map(|(position, backend)| (backend, is_folded(position, backend)))
-        .collect();
-    let folded = rows.iter().filter(|(_, is_folded)| *is_folded).count();
+    let subjects = status.reports().map(|problem| &problem.subject);
+    let of_backends = subjects.filter(|subject| subject.kind == SubjectKind::Backend);
+    let with_problem: BTreeSet<_> = of_backends.map(ToString::to_string).collect();
+    let (mut rows, mut folded) = (Vec::new(), 0);
+    for (position, backend) in service.backends.iter().enumerate() {
+        let name = [&*service.name, &backend.name].join("/");
+        let is_folded = position >= selection.first_rows
+            && !needs_attention(backend)
+            && !with_problem.contains(&name);
+        folded += usize::from(is_folded);
+        if !is_folded || selection.asks_for(service, backend, &name) {
+            rows.push((backend, is_folded));
+        }
+    }
     let up = service
         .backends
         .iter()
@@ -230,7 +227,7 @@ pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Mar
                 span.address { (service.listen_text()) }
                 @if let Some(outage) = service.outage { span.bad { (outage.text()) } }
                 p.load id=(format!("load-{}", service.name)) {
-                    b { (up) " of " (rows.len()) } " backends up, connections on all nodes: " b { (service.cluster_connections()) } " open"
+                    b { (up) " of " (service.backends.len()) } " backends up, connections on all nodes: " b { (service.cluster_connections()) } " open"
                     @if let Some(limit) = service.connections_limit { " (at most " (limit) " on a node)" }
                     @if let Some(total) = total {
                         // The page's script replaces this total by the rate of new connections.
@@ -242,13 +239,26 @@ pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Mar
                     viewBox="0 0 120 24" preserveAspectRatio="none" role="img"
                     aria-label="New connections per second in the last two minutes" {}
             }
-            div.wide tabindex="0" role="region" aria-labelledby=(title) { (backend_table(service, &rows, status, now)) }
+            @if !rows.is_empty() {
+                div.wide id=(format!("table-{id}")) tabindex="0" role="region" aria-labelledby=(title) { (backend_table(service, &rows, status, now)) }
+            }
             @if folded > 0 {
                 // The style sheet shows the folded rows while this is open.
-                details id=(format!("more-{id}")) { summary { (folded) " more backends" } }
+                details id=(format!("more-{id}")) open[selection.is_unfolded(service)] {
+                    summary { (folded) @if folded < service.backends.len() { " more" } " backends" }
+                    noscript { a href=(format!("/?show={}", service.name)) { "Show them" } }
+                }
             }
         }
     }
+}
+
+fn needs_attention(backend: &Backend) -> bool {
+    let mut addresses = backend.endpoints.iter();
+    backend.health == Verdict::Down && !backend.has_other_role
+        || backend.is_disputed()
+        || backend.admin != AdminState::Ready
+        || addresses.any(|one| one.admin != AdminState::Ready)
 }
 
 /// Whether any node reports that the backend has sent its last clients no reply.

@@ -7,7 +7,7 @@ use serde_json::Map;
 use super::*;
 use crate::admin::overrides::{OverrideEntry, OverrideSetting};
 use crate::status::tests::{SAMPLE, report};
-use crate::status::{Backend, Candidate, Member, Problem, Verdict};
+use crate::status::{AdminState, Backend, Candidate, Member, Problem, Verdict};
 use crate::telemetry::Record;
 use chinthe_core::OverrideTarget;
 
@@ -21,9 +21,14 @@ fn render(status: &Status) -> String {
 }
 
 fn render_with(status: &Status, overrides: &OverrideList, events: &[Line]) -> String {
+    render_query("", status, overrides, events)
+}
+
+fn render_query(query: &str, status: &Status, overrides: &OverrideList, events: &[Line]) -> String {
     let now = status.vips[0].since + jiff::SignedDuration::from_mins(3);
     document(&Page {
         status,
+        selection: &Selection::new(query, &status.services),
         overrides,
         has_token: true,
         is_operator: false,
@@ -147,7 +152,7 @@ fn backends_keep_their_order_and_only_those_that_need_no_attention_are_folded() 
             is_silent: false,
         }],
     );
-    let page = render(&status);
+    let page = render_query("show=myweb", &status, &OverrideList::default(), &[]);
     let rows = (0..50).map(|n| {
         let class = if n < 12 || n == 40 || n == 45 {
             ""
@@ -161,6 +166,55 @@ fn backends_keep_their_order_and_only_those_that_need_no_attention_are_folded() 
     });
     assert!(rows.is_sorted());
     assert!(page.contains("<summary>36 more backends") && page.contains("down</span> for <time"));
+}
+
+/// A status with so many services, each with so many backends.
+fn large_status(services: usize, backends: usize) -> Status {
+    let mut status = status();
+    let service = status.services.remove(0);
+    let backend = |n: usize| Backend {
+        name: format!("Web{n}"),
+        address: format!("192.0.2.1:{}", 8000 + n),
+        ..service.backends[0].clone()
+    };
+    status.services = (0..services)
+        .map(|n| crate::status::Service {
+            name: format!("s{n}"),
+            backends: (0..backends).map(backend).collect(),
+            ..service.clone()
+        })
+        .collect();
+    status
+}
+
+#[test]
+fn the_page_of_10000_backends_has_less_than_200_kb() {
+    for (services, backends) in [(1, 10_000), (12, 833), (100, 100)] {
+        let page = render(&large_status(services, backends));
+        assert!(page.len() < 200_000, "{services}: {}", page.len());
+        assert!(page.contains(&format!("{backends} of {backends}</b> backends up")));
+    }
+}
+
+#[test]
+fn a_folded_backend_has_a_row_only_if_it_needs_attention_or_is_asked_for() {
+    let mut status = large_status(13, 50);
+    status.services[3].backends[15].admin = AdminState::Drain;
+    let rows = |query: &str, status: &Status| {
+        let page = render_query(query, status, &OverrideList::default(), &[]);
+        let ids = page.split(r#" id="backend-"#).skip(1);
+        ids.map(|rest| rest.split('"').next().unwrap().to_owned())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(rows("find=", &status), ["s3/Web15"]);
+    assert_eq!(rows("show=s1&show=s2", &status).len(), 101);
+    assert_eq!(rows("show=s4%2FWeb1", &status), ["s3/Web15", "s4/Web1"]);
+    assert_eq!(rows("find=S12/wEb19", &status), ["s3/Web15", "s12/Web19"]);
+    assert_eq!(rows("find=.1:8019", &status).len(), 14);
+    // 12 services have room for their first rows.
+    status.services.pop();
+    assert_eq!(rows("", &status).len(), 12 * 12 + 1);
+    assert_eq!(rows("", &large_status(50, 10)).len(), 500);
 }
 
 #[test]

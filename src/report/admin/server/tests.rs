@@ -78,8 +78,11 @@ impl Daemon for TestDaemon {
         status
     }
 
-    fn metrics(&self, _format: MetricsFormat, _requests: RequestCounts) -> String {
-        self.metrics.clone()
+    fn metrics(&self, _format: MetricsFormat, _requests: RequestCounts) -> Vec<String> {
+        self.metrics
+            .split_inclusive(' ')
+            .map(str::to_owned)
+            .collect()
     }
 
     fn scrape_targets(&self) -> BTreeMap<String, String> {
@@ -324,11 +327,12 @@ fn scrape_targets_have_the_format_of_prometheus_sorted_by_name() {
 #[test]
 fn the_status_is_the_same_over_tcp_and_the_socket() {
     let server = Server::start("status");
-    let (over_socket, status) =
-        fetch_status(&ServerAddress::Socket(server.socket.clone()).into()).expect("a status");
-    let (over_tcp, _) =
-        fetch_status(&ServerAddress::Tcp("127.0.0.1".to_owned(), server.port).into())
-            .expect("a status");
+    let socket = ServerAddress::Socket(server.socket.clone()).into();
+    let status = fetch_status(&socket).expect("a status");
+    let over_socket = crate::admin::fetch_status_json(&socket).expect("a status");
+    let tcp = ServerAddress::Tcp("127.0.0.1".to_owned(), server.port).into();
+    let over_tcp = crate::admin::fetch_status_json(&tcp).expect("a status");
+    assert_eq!(over_socket.1, status.is_degraded());
     assert_eq!(over_socket, over_tcp);
     assert_eq!(status.vips[0].holder.as_deref(), Some("ha1"));
 }

@@ -26,7 +26,7 @@ impl<'a> Examined<'a> {
         service: &'a config::Service,
         state: &'a ServiceObservation,
     ) -> impl Iterator<Item = Self> + Clone {
-        let backends = service.backends.iter().zip(&state.backends);
+        let backends = service.backends.iter().zip(&*state.backends);
         backends.map(move |(configured, observed)| Self {
             service: (service, state),
             configured,

@@ -202,7 +202,7 @@ pub(super) fn find_drained(search: &mut Search<'_>) {
         .map(|node| SubjectKind::Member.named(node))
         .collect();
     for (service, observed) in search.snapshot.observed_services() {
-        for (backend, observed) in service.backends.iter().zip(&observed.backends) {
+        for (backend, observed) in service.backends.iter().zip(&*observed.backends) {
             // A backend also has the state that all of its addresses have.
             let of_addresses = observed.endpoints.iter().map(|one| one.admin).min();
             if observed.admin > of_addresses.unwrap_or_default() {

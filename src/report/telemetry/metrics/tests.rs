@@ -195,7 +195,11 @@ fn member(name: &str, state: MemberState) -> Member {
 }
 
 fn scrape(metrics: &Metrics, status: &Status) -> Scrape {
-    Scrape::parse(&metrics.render(MetricsFormat::Text, status, &DaemonCounters::default()))
+    Scrape::parse(
+        &metrics
+            .render(MetricsFormat::Text, status, &DaemonCounters::default())
+            .concat(),
+    )
 }
 
 fn backend_of<'m>(metrics: &'m Metrics, name: &str) -> &'m HealthCounters {
@@ -751,7 +755,11 @@ fn the_status_is_shown_as_it_is() {
     ]
     .map(|(n, v)| (n.into(), v))
     .into();
-    let scrape = Scrape::parse(&metrics().render(MetricsFormat::Text, &status, &daemon));
+    let scrape = Scrape::parse(
+        &metrics()
+            .render(MetricsFormat::Text, &status, &daemon)
+            .concat(),
+    );
     let is = |series: &str, value: f64| assert_eq!(scrape.value(series), value, "{series}");
     is("chinthe_ready", 1.0);
     is("chinthe_log_lines_dropped_total", 7.0);
@@ -903,7 +911,9 @@ fn a_recent_takeover_of_any_node_has_its_duration_and_the_cause_of_the_former_ho
         ],
         ..DaemonCounters::default()
     };
-    let text = metrics().render(MetricsFormat::Text, &status(), &daemon);
+    let text = metrics()
+        .render(MetricsFormat::Text, &status(), &daemon)
+        .concat();
     let prefix = r#"chinthe_takeover_seconds{vip="vi_1",holder="ha2","#;
     assert_eq!(
         text.lines()
@@ -923,11 +933,13 @@ fn a_takeover_is_an_exemplar_with_its_trace() {
     metrics.failover_phase("vi_2", "announce", ms(1), trace());
     metrics.failover_phase("vi_2", "total", ms(178), trace());
     let id = trace().trace.to_string();
-    let text = metrics.render(
-        MetricsFormat::OpenMetrics,
-        &status(),
-        &DaemonCounters::default(),
-    );
+    let text = metrics
+        .render(
+            MetricsFormat::OpenMetrics,
+            &status(),
+            &DaemonCounters::default(),
+        )
+        .concat();
     let exemplars: Vec<&str> = text.lines().filter(|line| line.contains(&id)).collect();
     assert_eq!(exemplars.len(), 5, "{exemplars:?}");
     let total = r#"chinthe_failover_duration_seconds_bucket{vip="vi_2",phase="total",le="0.2"} 1 # {trace_id=""#;
@@ -939,6 +951,7 @@ fn a_takeover_is_an_exemplar_with_its_trace() {
     assert!(
         !metrics
             .render(MetricsFormat::Text, &status(), &DaemonCounters::default())
+            .concat()
             .contains(&id)
     );
 }
@@ -952,11 +965,13 @@ fn a_connect_after_a_takeover_is_an_exemplar_with_the_takeovers_trace() {
         buckets: vec![0, 1],
         sum: Duration::from_micros(300),
     };
-    let text = metrics.render(
-        MetricsFormat::OpenMetrics,
-        &status,
-        &DaemonCounters::default(),
-    );
+    let text = metrics
+        .render(
+            MetricsFormat::OpenMetrics,
+            &status,
+            &DaemonCounters::default(),
+        )
+        .concat();
     let wanted = format!(
         "chinthe_service_connect_duration_seconds_bucket{{service=\"myweb\",le=\"0.0005\"}} 1 \
          # {{trace_id=\"{}\",span_id=\"{}\"}} 0.0003 ",
@@ -1110,11 +1125,13 @@ fn the_metrics_of_a_large_cluster_are_smaller_than_a_mebibyte() {
         .collect();
     let metrics = Metrics::new(&config(&text), "5f2c");
     let began = Instant::now();
-    let text = metrics.render(
-        MetricsFormat::OpenMetrics,
-        &large,
-        &DaemonCounters::default(),
-    );
+    let text = metrics
+        .render(
+            MetricsFormat::OpenMetrics,
+            &large,
+            &DaemonCounters::default(),
+        )
+        .concat();
     eprintln!(
         "{} series, {} bytes in {:?}",
         text.lines().filter(|line| !line.starts_with('#')).count(),
@@ -1132,6 +1149,7 @@ fn the_metrics_of_a_large_cluster_are_smaller_than_a_mebibyte() {
                 &large,
                 &DaemonCounters::default()
             )
+            .concat()
             .len()
             < text.len() / 2
     );
@@ -1191,7 +1209,9 @@ fn a_scrape_with_the_status_before_a_reload_does_not_restore_removed_series() {
         &config(&CONFIG.replace("web1", "web3").replace("vi_1", "vi_3")),
         "07",
     );
-    before.render(MetricsFormat::Text, &status(), &DaemonCounters::default());
+    before
+        .render(MetricsFormat::Text, &status(), &DaemonCounters::default())
+        .concat();
     let scrape = scrape(&after, &Status::default());
     let removed = ["web1", "vi_1"];
     assert!(

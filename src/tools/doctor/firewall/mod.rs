@@ -23,6 +23,7 @@ use self::ruleset::Ruleset;
 use crate::tools::doctor::{Case, Finding, Level, Topic, commands_hint};
 use chinthe_config::{Announce, CheckKind, Forward, HealthCheckKind, Service};
 use chinthe_core::path_checks::listening_addresses_at;
+use chinthe_node::trial::Baseline;
 use chinthe_report::status::{CheckedPath, PathError, PathFault, Problem, Status};
 use chinthe_wire::{any_address, beacon, tunnel};
 
@@ -72,15 +73,11 @@ fn about_firewall(findings: Vec<Finding>) -> Vec<Finding> {
 }
 
 /// The findings for the ports that the node didn't need `before` a reload.
-pub(super) fn check_additions(case: &Case, before: &Status) -> Vec<Finding> {
+pub(super) fn check_additions(case: &Case, before: &Status, baseline: &Baseline) -> Vec<Finding> {
     let mut added = needed_packets(case);
     let is_admin_port = |(protocol, port)| {
         let address = SocketAddr::new(case.identity.address, port);
-        protocol == "tcp"
-            && case
-                .baseline
-                .as_ref()
-                .is_some_and(|baseline| baseline.has_admin_port(address))
+        protocol == "tcp" && baseline.has_admin_port(address)
     };
     added.retain(|packet| !was_needed(before, packet.port()) && !is_admin_port(packet.port()));
     if added.is_empty() || !rustix::process::geteuid().is_root() {

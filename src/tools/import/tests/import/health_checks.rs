@@ -8,7 +8,7 @@ fn check_of(check: &str) -> HealthCheck {
         "[cluster]\nname = 'c'\nseeds = []\n[[service]]\nname = 's'\nlisten = ['*:80']\ncheck = {{ {check} }}\n[[service.backend]]\nname = 'b'\naddress = '10.0.0.3:80'\n"
     );
     let (config, _) = config::parse(&text, "check").unwrap_or_else(|problems| panic!("{problems}"));
-    config.services[0].backends[0].check.clone()
+    (*config.services[0].backends[0].check).clone()
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn health_checks_of_virtual_servers_ask_the_same_questions() {
     ] {
         let service = only_service(&import(check));
         assert_eq!(
-            service.backends[0].check,
+            *service.backends[0].check,
             check_of(&format!("interval = '6s', {expected}")),
             "{check}"
         );
@@ -200,7 +200,7 @@ fn a_healthcheck_section_replaces_the_check_of_a_backend_for_its_servers() {
     let found: Vec<_> = only_service(&imported)
         .backends
         .into_iter()
-        .map(|backend| backend.check)
+        .map(|backend| (*backend.check).clone())
         .collect();
     let expected = [rules, "tcp-check\n tcp-check send b"]
         .map(|lines| checks(&format!(" option {lines}\n server a 10.0.0.3:80 check")).remove(0));

@@ -125,7 +125,7 @@ fn checks(lines: &str) -> Vec<HealthCheck> {
     only_service(&imported)
         .backends
         .into_iter()
-        .map(|backend| backend.check)
+        .map(|backend| (*backend.check).clone())
         .collect()
 }
 

@@ -1,14 +1,10 @@
 //! The connections that one address of a backend has left without a reply since its last byte.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
-use chinthe_core::{EndpointId, Time};
-
-pub(crate) type UnansweredStreaks = BTreeMap<EndpointId, Arc<SharedUnansweredStreak>>;
+use chinthe_core::Time;
 
 /// TCP connections in a row that have sent a server something, and have got no byte from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
