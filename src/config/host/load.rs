@@ -97,6 +97,7 @@ mod tests {
             format!("[cluster]\nname = a b\n{admin}[[service]]\nlisten = ['80"),
             format!("{admin}listen = 'nowhere'\ncertificate_file = 5"),
             format!("[[vip]]\nsocket = 'a'\n  {admin}[log]\nsocket = 'b'"),
+            format!("[log]\n# ä admin\nadmin.socket = 'a'\n[[vip]]\n{admin}[log]\nadmin = 1"),
             "admin.socket = '/run/other.sock'\n[cluster]".into(),
         ] {
             assert_eq!(socket_in(text), Some("/run/other.sock".into()));

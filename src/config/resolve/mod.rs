@@ -19,6 +19,7 @@ mod values;
 mod vips;
 mod vrrp;
 
+use memchr::memmem;
 use toml_parser::Source;
 
 use crate::errors::{Findings, Lint, Problems};
@@ -57,17 +58,31 @@ pub fn parse(text: &str, file: &str) -> Result<(Config, Vec<Lint>), Problems> {
 
 /// Reads only `[admin]`, also from a file with mistakes: the daemon may run with an earlier one.
 pub(crate) fn parse_admin(text: &str) -> Option<Admin> {
-    // Parsing 10,000 backends would take ten times as long as the rest of a command.
+    let text = &without_other_tables(text);
+    (!has_too_many_tokens(text))
+        .then(|| admin::admin(&file::read_table(text, "admin"), &mut Findings::new(text)))
+}
+
+/// Leaves out the tables that can't be `[admin]`. Parsing 10,000 backends would take ten times as long
+/// as the rest of a command.
+fn without_other_tables(mut text: &str) -> String {
+    let mut needed = String::new();
     let mut is_needed = true;
-    let needed = text.split_inclusive('\n').filter(|line| {
+    while let Some(line) = text.split_inclusive('\n').next() {
+        text = &text[line.len()..];
         if line.trim_start().starts_with('[') {
             is_needed = line.contains("admin");
         }
-        is_needed
-    });
-    let text = &needed.collect::<String>();
-    (!has_too_many_tokens(text))
-        .then(|| admin::admin(&file::read_table(text, "admin"), &mut Findings::new(text)))
+        if is_needed {
+            needed.push_str(line);
+        } else if let Some(word) = memmem::find(text.as_bytes(), b"admin") {
+            let line_start = text[..word].rfind('\n').map_or(0, |end| end + 1);
+            text = &text[line_start..];
+        } else {
+            break;
+        }
+    }
+    needed
 }
 
 fn has_too_many_tokens(text: &str) -> bool {
