@@ -287,6 +287,7 @@ fn the_lab_has_a_prompt_with_history_and_restores_the_terminal_after_a_signal() 
     for (typed, expected) in [
         ("chinthe explain", "`vi_1`"),
         (arrow_up, "`vi_1`"),
+        ("chinthe block 192.0.2.7 --for 1h", "until"),
         ("reboot holder", "holds the VIP;"),
     ] {
         write!(keys, "{typed}\r")?;

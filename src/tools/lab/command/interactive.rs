@@ -24,11 +24,14 @@ const WATCH: Duration = Duration::from_secs(3600);
 
 /// The commands of chinthe that work on a node of the lab, besides those that are actions of a
 /// script. The others need `ssh`, or would change the files of the host.
-const COMMANDS: [&str; 10] = [
+const COMMANDS: [&str; 13] = [
     "status",
     "explain",
     "events",
     "connections",
+    "clients",
+    "block",
+    "unblock",
     "doctor",
     "check",
     "weight",
