@@ -48,6 +48,9 @@ use crate::waiting_clients::PeerConnectionLists;
 use chinthe_election::members::{Member, Members, Roster};
 use chinthe_election::quorum::Quorum;
 
+/// The room that the queue of outputs keeps while it is empty.
+const USUAL_OUTPUTS: usize = 256;
+
 /// All state and decisions of one node.
 #[derive(Debug, Clone)]
 pub struct Core {
@@ -307,7 +310,12 @@ impl Core {
     /// Removes and returns the oldest queued action that the caller has to carry out, such as
     /// sending a message. `None` if the queue is empty.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.effects.outputs.pop_front()
+        let outputs = &mut self.effects.outputs;
+        if outputs.is_empty() {
+            // A sweep queues one output for each backend, which can take megabytes.
+            outputs.shrink_to(USUAL_OUTPUTS);
+        }
+        outputs.pop_front()
     }
 
     /// Builds an advertisement to all members outside the regular schedule, for example for a node

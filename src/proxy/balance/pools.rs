@@ -58,7 +58,7 @@ pub(crate) struct BalancedPool {
     pub(crate) pool: Arc<Pool>,
     /// The pool's `targets`, and then its `fallback`.
     targets: Vec<(PoolTarget, Arc<TargetLoad>)>,
-    /// So many of the first `targets` lose their share while they are silent.
+    /// The number of `targets`, from the first on, that lose their share while they are silent.
     watched: usize,
     /// Indexes into `targets`, in the order in which connections use them.
     cycle: Vec<usize>,
