@@ -603,6 +603,7 @@ mod tests {
     #[test]
     fn the_stored_messages_are_read_and_written() {
         assert_read_and_written(include_str!("../../tests/versions/0.7.0/messages.txt"));
+        assert_read_and_written(include_str!("../../tests/versions/0.8.0/messages.txt"));
     }
 
     #[test]

@@ -629,16 +629,20 @@ fn lost_values(path: &str, old: &serde_json::Value, new: &serde_json::Value) -> 
 /// A field that was renamed would silently get its default. `#[serde(rename)]` keeps the old name.
 #[test]
 fn the_saved_state_of_each_version_is_read_without_loss() {
-    let json = include_str!("../../../tests/versions/0.7.0/saved.json");
-    let state: SavedState = serde_json::from_str(json).expect("a saved state");
-    let old = json.parse().expect("JSON");
-    let read = serde_json::to_value(state).expect("JSON has all types");
-    assert_eq!(lost_values("", &old, &read), [""; 0]);
-    let new = new_daemon(json, saved_settings(), Time::ZERO + Duration::from_secs(5));
-    assert_eq!(
-        (new.verdicts(), new.priority()),
-        (vec![Verdict::Up, Verdict::Down], 93)
-    );
+    for json in [
+        include_str!("../../../tests/versions/0.7.0/saved.json"),
+        include_str!("../../../tests/versions/0.8.0/saved.json"),
+    ] {
+        let state: SavedState = serde_json::from_str(json).expect("a saved state");
+        let old = json.parse().expect("JSON");
+        let read = serde_json::to_value(state).expect("JSON has all types");
+        assert_eq!(lost_values("", &old, &read), [""; 0]);
+        let new = new_daemon(json, saved_settings(), Time::ZERO + Duration::from_secs(5));
+        assert_eq!(
+            (new.verdicts(), new.priority()),
+            (vec![Verdict::Up, Verdict::Down], 93)
+        );
+    }
 }
 
 #[test]
@@ -667,6 +671,17 @@ fn beside_an_unreadable_version_a_node_takes_no_vip_and_gives_none_up() {
     assert_eq!(node.core.vips()[0].state(), VipState::Initialize);
     node.run_for(Duration::from_secs(3));
     assert_eq!(node.core.vips()[0].state(), VipState::Active);
+}
+
+#[test]
+fn an_emptied_queue_of_outputs_keeps_little_memory() {
+    let mut core = Core::new(saved_settings(), Time::ZERO);
+    for _ in 0..10_000 {
+        core.effects
+            .push(Output::OverridesChanged { command: None });
+    }
+    assert!(std::iter::from_fn(|| core.poll_output()).count() >= 10_000);
+    assert!(core.effects.outputs.capacity() < 1000);
 }
 
 #[test]

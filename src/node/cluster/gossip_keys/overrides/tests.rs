@@ -223,6 +223,55 @@ fn an_override_for_version_0_7_has_the_stored_text_and_parses_to_the_same_overri
 }
 
 #[test]
+fn the_stored_table_is_read_and_written() {
+    let block = parse_client("2001:db8::/32", Some("myweb")).unwrap();
+    let mut node = Publishing::default();
+    for (target, value, lasting_ms) in [
+        (backend("web1"), OverrideValue::State(Drain), None),
+        (
+            backend("pool/192.0.2.7:80"),
+            OverrideValue::Weight(Some(5)),
+            None,
+        ),
+        (
+            parse_backend("*/web2").unwrap(),
+            OverrideValue::State(Maint),
+            Some(1_800_000),
+        ),
+        (
+            parse_node("ha1").unwrap(),
+            OverrideValue::State(Ready),
+            None,
+        ),
+        (
+            parse_vip("vi_1").unwrap(),
+            OverrideValue::Holder(Some(HA2)),
+            Some(1),
+        ),
+        (block, OverrideValue::Blocked(true), Some(60_000)),
+    ] {
+        let entry = Override {
+            author: "alice".into(),
+            reason: "Größe".into(),
+            ..entry(value, lasting_ms)
+        };
+        node.set(target, entry);
+    }
+    node.publish(CLOCKS.wall);
+    node.values
+        .retain(|key, _| !key.starts_with(previous_version::ENTRY));
+    let lines = node
+        .values
+        .iter()
+        .map(|(key, value)| [key, " ", value, "\n"].concat());
+    let present: String = lines.collect();
+    let stored = include_str!("../../../../../tests/versions/0.8.0/overrides.txt");
+    assert_eq!(present, stored, "the present values are:\n{present}");
+    let (received, is_whole) = read(&mut OverrideReader::default(), &node.values, CLOCKS);
+    assert!(is_whole && received.iter().map(|(a, b)| (a, b)).eq(node.table.iter()));
+}
+
+#[test]
 fn invalid_overrides_are_ignored() {
     let count = |target: &str, value: &str, stamp: u64| {
         let entry =
