@@ -624,6 +624,19 @@ fn an_observation_shares_the_backends_of_the_one_before_until_anything_about_the
 }
 
 #[test]
+fn the_lost_backends_of_a_node_count_only_if_it_has_the_same_file() {
+    let mut pair = Pair::new();
+    let own_file = pair.core.build_extra_advertisement(pair.own.now).config;
+    (pair.other().extension.lost_backends).insert(service_id("myweb"), 0);
+    for (file, expected) in [([9; 8], 0), (own_file, 1)] {
+        pair.other().config = file;
+        pair.run_for(1);
+        let backend = &pair.own.core.services[0].backends[0];
+        assert_eq!(backend.lost_on.len(), expected);
+    }
+}
+
+#[test]
 fn an_override_leaves_the_pools_of_other_services_as_they_are() {
     let other = "[[service]]\nname = 'db'\nlisten = ['0.0.0.0:81']\n\
                  [[service.backend]]\nname = 'web1'\naddress = '192.168.56.13:80'\n[[service]]";

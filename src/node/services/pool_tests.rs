@@ -587,3 +587,43 @@ fn a_drain_outlasts_a_time_with_its_service_disabled_but_not_the_removal_of_the_
         assert_eq!(backend.admin_state(), expected, "{meanwhile}");
     }
 }
+
+#[test]
+fn a_reload_replaces_a_pool_that_the_proxy_already_has() {
+    let file = file_with_one_backend("db", "");
+    let (config, identity, mut core) = example::started(&file);
+    check(&mut core, 1, true);
+    assert_eq!(weights(&core, &config), [(1, 1)]);
+    let (next, ..) = example::started(&file_with_one_backend("db", "balance = 'leastconn'"));
+    core.reload(core_settings(&next, &identity, &[0; 32]), Time::ZERO);
+    let pool = &core.services().pools()[&config.services[0].id];
+    assert_eq!(pool.balance, next.services[0].balance);
+}
+
+#[test]
+fn a_timed_weight_leaves_the_checks_alone_and_ends_also_if_its_entry_is_forgotten_at_once() {
+    let (config, identity, mut core) = example::started(&file_with_one_backend("db", ""));
+    let mut settings = core_settings(&config, &identity, &[0; 32]);
+    settings.kept_override_ends = 0;
+    core.reload(settings, Time::ZERO);
+    let target = OverrideTarget::Backend {
+        service: "db".into(),
+        backend: "one".into(),
+    };
+    let stamp = OverrideStamp {
+        milliseconds: 1,
+        writer: MemberId(1),
+    };
+    let entry = Override {
+        expires_unix_ms: Some(5000),
+        expires_at: Some(Time::ZERO + Duration::from_secs(5)),
+        ..Override::new(OverrideValue::Weight(Some(7)), stamp)
+    };
+    let weight = |core: &Core| core.observe(Time::ZERO).services[0].backends[0].weight;
+    core.handle(Input::Override { target, entry }, Time::ZERO);
+    assert_eq!(weight(&core), 7);
+    let mut outputs = std::iter::from_fn(|| core.poll_output());
+    assert!(!outputs.any(|output| matches!(output, Output::PauseHealthChecks { .. })));
+    run_for(&mut core, Time::ZERO, Duration::from_secs(10));
+    assert_eq!(weight(&core), 1);
+}

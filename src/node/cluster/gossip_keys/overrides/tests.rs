@@ -267,7 +267,9 @@ fn the_stored_table_is_read_and_written() {
     let present: String = lines.collect();
     let stored = include_str!("../../../../../tests/versions/0.8.0/overrides.txt");
     assert_eq!(present, stored, "the present values are:\n{present}");
-    let (received, is_whole) = read(&mut OverrideReader::default(), &node.values, CLOCKS);
+    let ahead = &[(HA2, 0)].into();
+    let clocks = ClusterClocks { ahead, ..CLOCKS };
+    let (received, is_whole) = read(&mut OverrideReader::default(), &node.values, clocks);
     assert!(is_whole && received.iter().map(|(a, b)| (a, b)).eq(node.table.iter()));
 }
 
