@@ -1,6 +1,6 @@
 //! Health checks of the backends, path checks, and the commands of `[[check]]` and `notify`.
 //!
-//! One thread runs all of them, so that they wait neither for the control loop nor for a scrape of
+//! They have their own threads, so that they wait neither for the control loop nor for a scrape of
 //! the metrics:
 //!
 //! ```text
@@ -11,6 +11,9 @@
 //!
 //! A task runs its check, reports the result and waits for `interval`. The core decides by `rise`
 //! and `fall` what the results mean.
+//!
+//! Path checks run in the thread "paths". The kernel completes a handshake that isn't reset within
+//! 200 ms, and a check could wait that long behind those of thousands of backends.
 
 // Each module imports only from those before it.
 mod transport;
@@ -21,16 +24,17 @@ mod commands;
 
 mod tasks;
 
+mod thread;
+
 pub mod trial;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use tokio::sync::Notify;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::UnboundedReceiver;
 
 pub use self::commands::{is_script, isolate_commands, writable_file};
 pub use self::probes::agent::AgentReport;
@@ -46,16 +50,16 @@ pub use self::transport::tls::read_tls_files;
 
 use self::tasks::backends::{BackendCheck, CheckedBackend, Down};
 use self::tasks::{Reporter, Task, backends, notify, path_checks, tracked};
+use self::thread::TaskThread;
 use chinthe_config::{Check, Service};
 use chinthe_core::{BackendId, CheckId};
 
-/// Controls the health thread. Dropping it stops all checks and kills their commands, after a short
+/// Controls both threads. Dropping it stops all checks and kills their commands, after a short
 /// wait for those of `notify`.
 #[derive(Debug)]
 pub struct HealthChecks {
-    /// `None` only while this is dropped: the thread ends when the channel is closed.
-    orders: Option<UnboundedSender<Order>>,
-    thread: Option<JoinHandle<()>>,
+    paths: TaskThread<BTreeMap<u64, PathCheck>>,
+    health: TaskThread<Order>,
 }
 
 #[derive(Debug)]
@@ -73,26 +77,15 @@ enum Order {
         pause: bool,
     },
     Notify(Arc<StateChange>),
-    CheckPaths(BTreeMap<u64, PathCheck>),
 }
 
 impl HealthChecks {
-    /// Starts the thread. It has nothing to check until [`replace`](Self::replace) is called.
+    /// Starts the threads. They have nothing to check until [`replace`](Self::replace) is called.
     pub fn start(report: Reporter) -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        let (orders, received) = unbounded_channel();
-        let thread = std::thread::Builder::new()
-            .name("health".into())
-            .spawn(move || {
-                runtime.block_on(run(received, report));
-                // A lookup of a name can't be cancelled; it must not delay the end of the process.
-                runtime.shutdown_background();
-            })?;
+        let report_path = Arc::clone(&report);
         Ok(Self {
-            orders: Some(orders),
-            thread: Some(thread),
+            paths: TaskThread::start("paths", |lists| path_checks::run(lists, report_path))?,
+            health: TaskThread::start("health", |orders| run(orders, report))?,
         })
     }
 
@@ -142,21 +135,11 @@ impl HealthChecks {
     /// Replaces the path checks. Those with the same number as before continue, so a changed check
     /// needs a new number.
     pub fn check_paths(&self, checks: BTreeMap<u64, PathCheck>) {
-        self.order(Order::CheckPaths(checks));
+        self.paths.send(checks);
     }
 
     fn order(&self, order: Order) {
-        if let Some(orders) = &self.orders {
-            // Fails only if the thread has panicked, which ends the daemon.
-            let _ = orders.send(order);
-        }
-    }
-}
-
-impl Drop for HealthChecks {
-    fn drop(&mut self) {
-        drop(self.orders.take());
-        let _ = self.thread.take().map(JoinHandle::join);
+        self.health.send(order);
     }
 }
 
@@ -166,7 +149,6 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
     let mut commands: BTreeMap<CheckId, (Check, Arc<Notify>, Task)> = BTreeMap::new();
     let lookups = tasks::lookups::Lookups::default();
     let mut notifier = notify::Notifier::default();
-    let mut paths = path_checks::PathChecks::new();
     while let Some(order) = orders.recv().await {
         match order {
             Order::Replace {
@@ -227,10 +209,9 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                 }
             }
             Order::Notify(change) => notifier.add(change, &report),
-            Order::CheckPaths(checks) => paths.replace(checks, &report),
         }
     }
-    drop((backends, commands, paths));
+    drop((backends, commands));
     notifier.finish().await;
 }
 

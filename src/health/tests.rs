@@ -116,6 +116,33 @@ async fn all_backends_are_checked_after_the_start() {
     assert_eq!(results[1].outcome, Err(CheckFailure::Refused));
 }
 
+#[test]
+fn a_path_check_does_not_wait_behind_the_checks_of_backends() {
+    let (listener, endpoint) = listener();
+    let (sender, reports) = std::sync::mpsc::channel();
+    let busy = Arc::new(std::sync::Mutex::new(()));
+    let gate = Arc::clone(&busy);
+    let health = HealthChecks::start(Arc::new(move |report| {
+        let is_path = matches!(report, HealthReport::Path { .. });
+        sender.send(is_path).unwrap();
+        drop((!is_path).then(|| gate.lock()));
+    }));
+    let (health, _busy) = (health.unwrap(), busy.lock());
+    health.replace_targets(vec![target(ONE, &endpoint, HOUR)]);
+    assert_eq!(reports.recv(), Ok(false));
+    let check = PathCheck {
+        address: listener.local_addr().unwrap(),
+        transport: chinthe_config::Transport::Tcp,
+        source: PathSource::Any,
+        backends: Vec::new(),
+        accepts_refusal: false,
+        delay: Duration::ZERO,
+        interval: HOUR,
+    };
+    health.check_paths([(1, check)].into());
+    assert_eq!(reports.recv_timeout(Duration::from_secs(20)), Ok(true));
+}
+
 #[tokio::test]
 async fn a_backend_is_checked_again_after_the_interval() {
     let (_listener, endpoint) = listener();

@@ -4,6 +4,7 @@
 //!   daemon  ──┬── thread "driver"        the control loop, the only caller of the core
 //!             ├── threads "worker 0…n"   the proxy
 //!             ├── thread "health"        health checks and check commands
+//!             ├── thread "paths"         path checks
 //!             ├── thread "gossip"        the state that members share
 //!             ├── thread "disk"          writes the overrides and the events to the state directory
 //!             ├── thread "systemd"       readiness, status line and watchdog, if systemd asks for them

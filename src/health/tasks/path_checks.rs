@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, UdpSocket};
+use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::{HealthReport, Reporter, Task};
@@ -103,29 +104,17 @@ pub enum PathOutcome {
     Impossible,
 }
 
-/// The running checks, by the numbers that their reports have.
-pub(crate) struct PathChecks {
-    tasks: BTreeMap<u64, Task>,
-    /// All checks run at whole intervals after this time, so that the thread wakes once for all of
-    /// them.
-    epoch: Instant,
-}
-
-impl PathChecks {
-    pub(crate) fn new() -> Self {
-        Self {
-            tasks: BTreeMap::new(),
-            epoch: Instant::now(),
-        }
-    }
-
-    /// A check whose number is known continues.
-    pub(crate) fn replace(&mut self, checks: BTreeMap<u64, PathCheck>, report: &Reporter) {
-        self.tasks.retain(|number, _| checks.contains_key(number));
+/// Runs the checks of the latest list, until the channel is closed. Each has the number of its
+/// reports, and continues if that number is in the next list, too.
+pub(crate) async fn run(mut lists: UnboundedReceiver<BTreeMap<u64, PathCheck>>, report: Reporter) {
+    let mut tasks = BTreeMap::new();
+    // All checks run at whole intervals after this time, so that the thread wakes once for all of them.
+    let epoch = Instant::now();
+    while let Some(checks) = lists.recv().await {
+        tasks.retain(|number, _| checks.contains_key(number));
         for (number, check) in checks {
-            let start =
-                || Task::spawn(check.run_repeatedly(number, self.epoch, Arc::clone(report)));
-            self.tasks.entry(number).or_insert_with(start);
+            let start = || Task::spawn(check.run_repeatedly(number, epoch, Arc::clone(&report)));
+            tasks.entry(number).or_insert_with(start);
         }
     }
 }
@@ -378,8 +367,9 @@ mod tests {
         };
         let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel();
         let report: Reporter = Arc::new(move |report| drop(sender.send(report)));
-        let mut checks = PathChecks::new();
-        checks.replace([(1, check)].into(), &report);
+        let (lists, received) = tokio::sync::mpsc::unbounded_channel();
+        let _checks = Task::spawn(run(received, report));
+        lists.send([(1, check)].into()).unwrap();
         let first = reports.recv().await;
         assert!(matches!(
             first,

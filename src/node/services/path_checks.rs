@@ -1,6 +1,6 @@
 //! The control loop's part of the path checks: test connections that show whether clients can reach
 //! a service through a node. The core plans them. This module supplies the facts about this host,
-//! converts checks and results for the `health` thread, and finds the causes on this host.
+//! converts checks and results for the `paths` thread, and finds the causes on this host.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -322,7 +322,7 @@ fn ports_failing_path_checks(paths: &PathCheckResults, config: &Config) -> BTree
 }
 
 /// Converts a path check (a test connection to a service) that the core has planned into an order
-/// for the `health` thread. `None` if a reload has removed its service.
+/// for the `paths` thread. `None` if a reload has removed its service.
 pub(crate) fn path_check_for_health_thread(
     check: PlannedPathCheck,
     config: &Config,
@@ -368,7 +368,7 @@ pub(crate) fn path_check_for_health_thread(
     })
 }
 
-/// Converts the result of a path check from the `health` thread into the core's type.
+/// Converts the result of a path check from the `paths` thread into the core's type.
 pub(crate) fn to_core_outcome(outcome: &PathOutcome) -> PathCheckOutcome {
     match outcome {
         PathOutcome::Works => PathCheckOutcome::Works,
