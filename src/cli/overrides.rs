@@ -59,7 +59,7 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
     let say = text_output(&arguments.state.common);
     let Some(node) = &arguments.state.node else {
         let status = admin::fetch_status_of(&target, name)?;
-        warn_of_last_backend(&status, name);
+        warn_of_last_backend(&status, name, |target| format!("ready {target}"));
         if arguments.wait {
             wait_until_unused(&target, name, say)?;
         }
@@ -186,8 +186,9 @@ fn named_backends<'a>(status: &'a Status, name: &'a str) -> impl Iterator<Item =
         .filter(move |backend| backend.name == backend_name)
 }
 
-/// Warns of each service that has no usable backend besides the drained `SERVICE/BACKEND`.
-fn warn_of_last_backend(status: &Status, name: &str) {
+/// Warns of each service that has no usable backend besides `SERVICE/BACKEND`, which was just taken
+/// out. `undo` returns the command that puts it back.
+fn warn_of_last_backend(status: &Status, name: &str, undo: fn(&str) -> String) {
     let (service_name, target) = name.split_once('/').unwrap_or_default();
     let (backend_name, _) = target.split_once('/').unwrap_or((target, ""));
     for service in &status.services {
@@ -206,9 +207,10 @@ fn warn_of_last_backend(status: &Status, name: &str) {
                 .any(is_other_address);
         if is_affected && !has_other_address && !others.iter().any(|backend| backend.usable) {
             let service = &service.name;
+            let undo = undo(&format!("{service}/{target}"));
             print_error(&format!(
                 "warning: `{service}` has no usable backend left, so it serves no new clients\n\
-                 hint: `chinthe ready {service}/{target}` puts this one back\n"
+                 hint: `chinthe {undo}` puts this one back\n"
             ));
         }
     }
@@ -327,14 +329,20 @@ fn set_state(
 pub(super) fn set_weight(arguments: &WeightArguments) -> Result<(), ErrorReport> {
     let setting = OverrideSetting::Weight(arguments.weight.0);
     let target = admin_target::target_with_token(&arguments.common.node)?;
+    let name = complete_address(Some(&arguments.backend), &target)?;
     set(
         &target,
-        parse_backend(&complete_address(Some(&arguments.backend), &target)?),
+        parse_backend(&name),
         setting,
         None,
         None,
         &arguments.common,
-    )
+    )?;
+    if arguments.weight.0 == Some(0) {
+        let status = admin::fetch_status_of(&target, &name)?;
+        warn_of_last_backend(&status, &name, |target| format!("weight {target} default"));
+    }
+    Ok(())
 }
 
 pub(super) fn move_vip(arguments: &MoveArguments) -> Result<(), ErrorReport> {

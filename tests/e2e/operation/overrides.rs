@@ -149,8 +149,8 @@ fn only_the_drain_of_the_last_usable_backend_prints_a_warning(sandbox: Sandbox) 
     let ha1 = cluster.node("ha1")?;
     cluster.wait_for("web2 to be up", || shows(ha1, "web2", "ready", "up"))?;
     assert_eq!(well(ha1, &["drain", "myweb/web1"])?, "myweb/web1: drain\n");
-    for last in [["drain", "myweb/web2"], ["maint", "*/web2"]] {
-        let printed = well(ha1, &last)?;
+    for last in ["weight myweb/web2 0", "drain myweb/web2", "maint */web2"] {
+        let printed = well(ha1, &last.split(' ').collect::<Vec<_>>())?;
         assert!(
             printed.contains("warning: `myweb` has no usable backend left"),
             "{printed}"
