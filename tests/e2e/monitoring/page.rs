@@ -330,7 +330,8 @@ fn a_row_keeps_its_place_and_focus_while_other_backends_change(sandbox: Sandbox)
     let (cluster, browser) = start_with(sandbox, &service)?;
     enter_token(&browser, TOKEN)?;
     let row = |name: &str| format!("document.querySelector(\"tr[id$='/{name}']\")");
-    let is_shown = |name: &str| format!("{}.checkVisibility()", row(name));
+    // A folded backend has no row.
+    let is_shown = |name: &str| format!("({}?.checkVisibility() ?? false)", row(name));
     browser.wait_for(
         "all backends",
         &format!(
