@@ -182,6 +182,12 @@ impl Pair {
         }
     }
 
+    /// The status that a command gets for `SERVICE/BACKEND`.
+    fn status_of_backend(&self, name: &str) -> Status {
+        let (others, now) = (BTreeMap::new(), self.own.now);
+        build_status(&self.own, &self.counters, &others, &[], Some(name), now)
+    }
+
     fn other(&mut self) -> &mut Advertisement {
         self.other.as_mut().expect("it runs")
     }
@@ -209,6 +215,13 @@ impl Pair {
                 is_extra: false,
             }));
         }
+    }
+
+    /// A pair with the further service `db`, which has a backend `web1`, too.
+    fn with_two_services() -> Self {
+        let other = "[[service]]\nname = 'db'\nlisten = ['0.0.0.0:81']\n\
+                     [[service.backend]]\nname = 'web1'\naddress = '192.168.56.13:80'\n[[service]]";
+        Self::with(&[("[[service]]", other)])
     }
 
     /// A pair whose backend `web1` has a name, and a check that tests the role.
@@ -638,9 +651,7 @@ fn the_lost_backends_of_a_node_count_only_if_it_has_the_same_file() {
 
 #[test]
 fn an_override_leaves_the_pools_of_other_services_as_they_are() {
-    let other = "[[service]]\nname = 'db'\nlisten = ['0.0.0.0:81']\n\
-                 [[service.backend]]\nname = 'web1'\naddress = '192.168.56.13:80'\n[[service]]";
-    let mut pair = Pair::with(&[("[[service]]", other)]);
+    let mut pair = Pair::with_two_services();
     let mut before = pair.core.services().pools();
     for state in [AdminState::Drain, AdminState::Ready] {
         let (service, backend) = ("myweb".into(), "web1".into());
@@ -652,18 +663,12 @@ fn an_override_leaves_the_pools_of_other_services_as_they_are() {
         assert_ne!(before[&web], after[&web]);
         before = after;
     }
-    let services = |name| {
-        let now = pair.own.now;
-        let status = build_status(
-            &pair.own,
-            &pair.counters,
-            &BTreeMap::new(),
-            &[],
-            Some(name),
-            now,
-        );
-        status.services.len()
-    };
+}
+
+#[test]
+fn the_status_of_one_backend_has_only_the_services_that_its_name_selects() {
+    let pair = Pair::with_two_services();
+    let services = |name| pair.status_of_backend(name).services.len();
     let names = ["*/web2", "*/web1", "db/web1", "db/web2", "", "*/web3"];
     assert_eq!(names.map(services), [1, 2, 1, 0, 2, 0]);
 }
@@ -706,14 +711,7 @@ fn only_a_snapshot_with_news_or_after_a_second_starts_a_search() {
 fn the_status_of_one_backend_has_another_one_only_if_that_is_usable() {
     let mut pair = Pair::new();
     let names = |pair: &Pair, name| {
-        let status = build_status(
-            &pair.own,
-            &pair.counters,
-            &BTreeMap::new(),
-            &[],
-            Some(name),
-            pair.own.now,
-        );
+        let status = pair.status_of_backend(name);
         let backends = status.services[0].backends.iter();
         backends
             .map(|backend| backend.name.clone())

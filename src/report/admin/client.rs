@@ -208,8 +208,8 @@ pub fn fetch_status(target: &AdminServer) -> Result<Status, ClientError> {
     parse(target, &get(target, "/api/v1/status")?)
 }
 
-/// Gets the status as JSON, and whether it has a problem. That takes a fraction of the time for
-/// which a large status is parsed. Blocks for up to 5 s.
+/// Gets the status as JSON, and whether it has a problem. It parses only the problems,
+/// which is much faster for a large status. Blocks for up to 5 s.
 pub fn fetch_status_json(target: &AdminServer) -> Result<(String, bool), ClientError> {
     #[derive(Deserialize)]
     struct Problems {
@@ -638,7 +638,7 @@ mod tests {
         }
     }
 
-    /// The result of `fetch_status` at a server that sends these bytes.
+    /// The result of `fetch_status_json` at a server that sends these bytes.
     fn fetch_from(reply: Vec<u8>) -> Result<(String, bool), ClientError> {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = listener.local_addr().expect("it is bound").port();
@@ -668,6 +668,7 @@ mod tests {
         let (json, is_degraded) = fetch_from(reply.into_bytes()).expect("a status");
         assert_eq!(json, body);
         let status: Status = serde_json::from_str(body).expect("the sample is valid");
+        assert_eq!(status.node, "ha1");
         assert_eq!(is_degraded, status.is_degraded());
     }
 
