@@ -1,8 +1,9 @@
 //! The status page: the verdict and the problems first, then the holder of each VIP, nodes,
 //! services, and the latest events.
 //!
-//! The server renders the document, without the backends that are folded away. With the script ([`SCRIPT`]), the browser fetches it
-//! again after each event and updates what has changed. Without a script, the page reloads itself.
+//! The server renders the document, without the backends that are folded away. With the script
+//! ([`SCRIPT`]), the browser fetches it again after each event and updates what has changed. Without
+//! a script, the page reloads itself.
 //! Names from other nodes are untrusted text; the template escapes them.
 
 mod clients;
