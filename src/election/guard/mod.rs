@@ -25,6 +25,7 @@ mod steps;
 mod vip;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use crate::model::timing::{GUARD_HEARTBEAT, LEASE_RENEWAL, Timing};
 use crate::model::{Time, VipId};
@@ -45,6 +46,9 @@ pub use self::vip::{GuardedVip, record_and_count_recent};
 /// The guard reads the replies to its ARP or ND probes before it has probed this many addresses.
 /// The socket has room for about 250 replies, and one probe can get several.
 const ADDRESSES_PER_READ: usize = 16;
+/// Address lifetimes are renewed this much early if a hold is renewed then. With the whole default
+/// interval, they would be renewed with every fourth order instead of every fifth.
+const EARLY_RENEWAL: Duration = Duration::from_millis(90);
 
 /// The state machine of the guard.
 #[derive(Debug, Clone)]
@@ -367,6 +371,10 @@ impl Guard {
                             hold.may_be_closed &=
                                 until.since(now) < self.timing.vip_hold_time() / 2;
                             hold.extend_deadline(until, term);
+                            // The guard is awake now, and would wake again before the next order.
+                            if self.renewal_due < now + EARLY_RENEWAL {
+                                self.renewal_due = now;
+                            }
                             self.actions.push_back(GuardAction::Report(Report::Vip(
                                 id,
                                 hold.to_held_report(),
@@ -543,6 +551,25 @@ mod tests {
                 GuardAction::Announce(vec![(VipIndex(0), false)])
             ]
         );
+    }
+
+    #[test]
+    fn the_lifetimes_of_addresses_are_renewed_together_with_every_fifth_order() {
+        let mut guard = Guard::new(vec![vip(0)], crate::model::timing::SLOWEST, Time::ZERO);
+        let renews = |order: &u64| {
+            let now = Time::ZERO + Duration::from_millis(30 + 100 * order);
+            let hold = VipOrder::Hold {
+                until: now + Duration::from_secs(2),
+                term: 1,
+                opens_fence: false,
+            };
+            guard.handle(GuardEvent::Orders(vec![(VipId(0), hold)]), now);
+            guard.handle(GuardEvent::Deadline, now);
+            let actions: Vec<_> = std::iter::from_fn(|| guard.next_action(now)).collect();
+            guard.handle(GuardEvent::Renewed(Vec::new()), now);
+            actions.contains(&GuardAction::Renew(vec![VipIndex(0)]))
+        };
+        assert_eq!((0..15).filter(renews).collect::<Vec<_>>(), [4, 9, 14]);
     }
 
     #[test]
