@@ -34,10 +34,10 @@
 mod identity;
 mod sockets;
 
-mod sender;
-
 pub mod gossip;
 pub mod vrrp;
+
+mod sender;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::BorrowedFd;
@@ -230,6 +230,7 @@ impl Peers {
                 .min()
                 .unwrap_or(0);
         }
+        let interval = advertisement.interval;
         let body = message::encode(&Message::Advertisement(advertisement));
         self.sender.set_recipients(&self.recipients);
         for address in &self.recipients {
@@ -237,6 +238,7 @@ impl Peers {
             self.sender
                 .send(&self.envelope.seal(&body, route), *address);
         }
+        self.sender.send_waiting_gossip(interval);
         (self.recipients.len() as u64, beacons)
     }
 
@@ -264,7 +266,7 @@ impl Peers {
     /// For gossip, which uses the same port. It repeats what is lost.
     pub fn gossip_sender(&self) -> gossip::SendDatagram {
         let sender = Arc::clone(&self.sender);
-        Box::new(move |datagram, to| sender.send(&[datagram], to))
+        Box::new(move |datagram, to, urgency| sender.send_gossip(datagram, to, urgency))
     }
 
     /// How many unicast datagrams the kernel has refused to send since the last call.

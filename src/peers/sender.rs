@@ -6,14 +6,22 @@
 //!
 //! All sockets have the same address and port (`SO_REUSEPORT`), so firewalls and the other nodes see
 //! one sender.
+//!
+//! Gossip without news waits for the next advertisement. The recipient's control loop reads all
+//! datagrams, and then wakes once for both.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
+use crate::gossip::{Urgency, lock};
 use crate::sockets::socket;
+
+/// The longest time for which gossip waits: a tenth of the time between its heartbeats.
+const LONGEST_WAIT: Duration = Duration::from_millis(100);
 
 /// Sends datagrams for the control loop and for the gossip thread. No call blocks.
 pub(crate) struct Sender {
@@ -21,6 +29,14 @@ pub(crate) struct Sender {
     sockets: Mutex<Sockets>,
     /// Datagrams that the kernel has refused since the last [`take_failures`](Self::take_failures).
     failures: AtomicU64,
+    /// This lock is never held during a send, either.
+    waiting: Mutex<WaitingGossip>,
+}
+
+#[derive(Default)]
+struct WaitingGossip {
+    datagrams: Vec<(Vec<u8>, SocketAddr)>,
+    next_advertisement_at: Option<Instant>,
 }
 
 #[derive(Clone)]
@@ -40,6 +56,7 @@ impl Sender {
         Self {
             sockets: Mutex::new(sockets),
             failures: AtomicU64::new(0),
+            waiting: Mutex::default(),
         }
     }
 
@@ -84,12 +101,39 @@ impl Sender {
         }
     }
 
+    pub(crate) fn send_gossip(&self, datagram: &[u8], to: SocketAddr, urgency: Urgency) {
+        let now = Instant::now();
+        let mut waiting = lock(&self.waiting);
+        waiting.datagrams.push((datagram.to_vec(), to));
+        // An overdue advertisement may never come: the control loop can hang.
+        let is_soon = |at: Instant| now < at && at <= now + LONGEST_WAIT;
+        if urgency == Urgency::News || !waiting.next_advertisement_at.is_some_and(is_soon) {
+            // All of them, because a recipient refuses a datagram that many have overtaken.
+            self.send_waiting(waiting);
+        }
+    }
+
+    /// Call this after each advertisement to all. The next one follows within `interval`.
+    pub(crate) fn send_waiting_gossip(&self, interval: Duration) {
+        let mut waiting = lock(&self.waiting);
+        waiting.next_advertisement_at = Some(Instant::now() + interval);
+        self.send_waiting(waiting);
+    }
+
+    fn send_waiting(&self, mut waiting: MutexGuard<'_, WaitingGossip>) {
+        let datagrams = std::mem::take(&mut waiting.datagrams);
+        drop(waiting);
+        for (datagram, to) in datagrams {
+            self.send(&[datagram], to);
+        }
+    }
+
     pub(crate) fn take_failures(&self) -> u64 {
         self.failures.swap(0, Ordering::Relaxed)
     }
 
     fn lock(&self) -> MutexGuard<'_, Sockets> {
-        self.sockets.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.sockets)
     }
 }
 
@@ -102,4 +146,46 @@ fn open_beside(common: &UdpSocket) -> io::Result<UdpSocket> {
     // A connected socket receives only from its peer, and no node sends to itself.
     socket.connect(&address.into())?;
     Ok(socket.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routine_gossip_waits_only_for_an_advertisement_that_comes_soon_and_is_never_overtaken() {
+        let [own, other] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        let (sender, to) = (Sender::new(own.into()), other.local_addr().unwrap());
+        other
+            .set_read_timeout(Some(Duration::from_secs(20)))
+            .unwrap();
+        // What arrives before a mark, which bypasses the queue.
+        let arrived = || {
+            sender.send(&[[0]], to);
+            let mut byte = [0];
+            let receive = || other.recv(&mut byte).ok().map(|_| byte[0]);
+            let bytes = std::iter::from_fn(receive);
+            bytes.take_while(|byte| *byte != 0).collect::<Vec<_>>()
+        };
+        for interval in [Duration::ZERO, Duration::from_secs(3600)] {
+            sender.send_waiting_gossip(interval);
+            sender.send_gossip(&[1], to, Urgency::Routine);
+            assert_eq!(arrived(), [1], "{interval:?}");
+        }
+        // A stall of this test lets the advertisement become overdue.
+        let queue = || {
+            let waits = |_: &u8| {
+                sender.send_waiting_gossip(LONGEST_WAIT);
+                sender.send_gossip(&[2], to, Urgency::Routine);
+                arrived().is_empty()
+            };
+            assert!((0..10).find(waits).is_some());
+        };
+        queue();
+        sender.send_waiting_gossip(LONGEST_WAIT);
+        assert_eq!(arrived(), [2]);
+        queue();
+        sender.send_gossip(&[3], to, Urgency::News);
+        assert_eq!(arrived(), [2, 3]);
+    }
 }

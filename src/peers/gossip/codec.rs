@@ -6,12 +6,15 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::panic::catch_unwind;
 use std::time::Duration;
 
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable};
 use tokio::time::Instant;
 use zstd::bulk::{Compressor, Decompressor};
+
+use super::Urgency;
 
 /// The magic number and the protocol version that a message starts with.
 const HEADER: [u8; 3] = [0x53, 0xb0, 0];
@@ -24,6 +27,8 @@ const MAX_BLOCKS: usize = 64;
 const NODE_VERSIONS: usize = 24;
 /// An instance counts as silent if its heartbeat has not risen for this time.
 const SILENCE: Duration = Duration::from_secs(2);
+/// Messages are urgent for this long after a change, so that also a repeated exchange is.
+const URGENT_TIME: Duration = Duration::from_secs(4);
 
 thread_local! {
     // A new context asks the processor for its features. In a virtual machine that takes longer
@@ -44,6 +49,9 @@ pub(super) struct Codec {
     own: ChitchatId,
     /// The instances of chitchat's last digest.
     known: HashMap<ChitchatId, KnownInstance>,
+    /// The [hash](hash_of_versions) of the last digest that was sent or received, and since when all
+    /// have had it.
+    versions: (u64, Instant),
 }
 
 struct KnownInstance {
@@ -59,18 +67,38 @@ impl Codec {
         Self {
             own,
             known: HashMap::new(),
+            versions: (0, Instant::now()),
         }
     }
 
     /// `None` if there is no memory for the compression.
     pub(super) fn encode(&mut self, message: &ChitchatMessage) -> Option<Vec<u8>> {
         let bytes = message.serialize_to_vec();
-        compress(&self.filter_digest(&bytes).unwrap_or(bytes))
+        let bytes = self.filter_digest(&bytes).unwrap_or(bytes);
+        self.record_versions(&bytes);
+        compress(&bytes)
+    }
+
+    /// Of the message that was encoded last. A node that answers has no news itself, but sees in the
+    /// other one's digest that it lacks some.
+    pub(super) fn urgency(&self) -> Urgency {
+        if self.versions.1.elapsed() < URGENT_TIME {
+            Urgency::News
+        } else {
+            Urgency::Routine
+        }
+    }
+
+    fn record_versions(&mut self, message: &[u8]) {
+        if let Some(hash) = hash_of_versions(message).filter(|hash| *hash != self.versions.0) {
+            self.versions = (hash, Instant::now());
+        }
     }
 
     /// `None` if the bytes are not a message.
-    pub(super) fn decode(&self, bytes: &[u8]) -> Option<ChitchatMessage> {
+    pub(super) fn decode(&mut self, bytes: &[u8]) -> Option<ChitchatMessage> {
         let message = decompress(bytes)?;
+        self.record_versions(&message);
         let message = self.complete_digest(&message).unwrap_or(message);
         // A panic of chitchat's decoder would restart gossip.
         catch_unwind(|| parse(&message)).ok()?
@@ -154,6 +182,22 @@ fn split_at_digest(message: &[u8]) -> Option<SplitMessage<'_>> {
         count,
         rest,
     })
+}
+
+/// Equal for two digests that name the same instances with the same latest versions. `None` for a
+/// message without a digest.
+fn hash_of_versions(message: &[u8]) -> Option<u64> {
+    let SplitMessage {
+        count, mut rest, ..
+    } = split_at_digest(message)?;
+    let mut hasher = DefaultHasher::new();
+    for _ in 0..count {
+        let id = ChitchatId::deserialize(&mut rest).ok()?;
+        let versions;
+        (versions, rest) = rest.split_at_checked(NODE_VERSIONS)?;
+        (id, versions.last_chunk::<8>()).hash(&mut hasher);
+    }
+    Some(hasher.finish())
 }
 
 /// The subject of a message that bypasses chitchat. It is the message's first byte; those of chitchat

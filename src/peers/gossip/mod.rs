@@ -52,7 +52,8 @@ pub use self::directory::{Directory, Entry, MAX_VALUE_LENGTH, STATE};
 use self::context::Context;
 use self::directory::{is_valid_key, is_valid_value};
 use self::supervisor::WallClock;
-use self::transport::{Datagram, SealedChannel, lock};
+pub(crate) use self::transport::lock;
+use self::transport::{Datagram, SealedChannel};
 
 /// The name of the gossip thread.
 pub const THREAD: &str = "gossip";
@@ -63,7 +64,16 @@ const INBOX_SIZE: usize = 1024;
 
 /// Sends a datagram to another node, or loses it. Called on the gossip thread, so it must not
 /// block.
-pub(crate) type SendDatagram = Box<dyn Fn(&[u8], SocketAddr) + Send + Sync>;
+pub(crate) type SendDatagram = Box<dyn Fn(&[u8], SocketAddr, Urgency) + Send + Sync>;
+
+/// Whether a datagram may wait a little.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Urgency {
+    /// It has to leave at once.
+    News,
+    /// It has only heartbeats.
+    Routine,
+}
 
 /// Receives the reports on the gossip thread, so it must not block.
 pub(crate) type Reporter = Arc<dyn Fn(Report) + Send + Sync>;
@@ -168,7 +178,7 @@ impl MessageSender {
         let own = *self.address.borrow();
         if let Some(bytes) = codec::encode_direct(self.topic, message) {
             for to in recipients {
-                self.channel.seal_and_send(&bytes, own, *to);
+                self.channel.seal_and_send(&bytes, own, *to, Urgency::News);
             }
         }
     }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use chinthe_core::{MemberId, Time};
 use chinthe_wire::seal::{Envelope, Opened, Reject, Route};
 
-use super::{Dropped, Report, Reporter, SendDatagram, Shared, codec};
+use super::{Dropped, Report, Reporter, SendDatagram, Shared, Urgency, codec};
 
 /// A datagram and its sender's address.
 pub(super) struct Datagram {
@@ -119,7 +119,13 @@ impl SealedChannel {
         Time::from_nanos(1 << 50) + self.created_at.elapsed()
     }
 
-    pub(super) fn seal_and_send(&self, bytes: &[u8], own: SocketAddr, to: SocketAddr) {
+    pub(super) fn seal_and_send(
+        &self,
+        bytes: &[u8],
+        own: SocketAddr,
+        to: SocketAddr,
+        urgency: Urgency,
+    ) {
         // Two threads send. Keep the lock, so that the datagrams leave in the order of their numbers.
         let mut envelope = lock(&self.envelope);
         let datagrams = envelope.seal(
@@ -131,7 +137,7 @@ impl SealedChannel {
         );
         lock(&self.traffic).too_large += u64::from(datagrams.is_empty());
         for datagram in datagrams {
-            (self.send)(&datagram, to);
+            (self.send)(&datagram, to, urgency);
             let mut traffic = lock(&self.traffic);
             traffic.sent += 1;
             traffic.bytes_sent += datagram.len() as u64;
@@ -162,7 +168,7 @@ impl SealedChannel {
         match opened {
             Ok(Opened::Data { sender, body, .. }) => return Some((sender, body)),
             Ok(Opened::Incomplete | Opened::UnprovenBeacon(..)) => {}
-            Ok(Opened::Reply(reply)) => (self.send)(&reply, from),
+            Ok(Opened::Reply(reply)) => (self.send)(&reply, from, Urgency::News),
             Ok(Opened::Proven(_)) => {
                 let mut proven = lock(&self.proven);
                 if proven.len() < MAX_PROVEN {
@@ -232,7 +238,8 @@ impl Socket for SealedSocket {
             return Ok(());
         }
         if let Some(bytes) = self.codec.encode(&message) {
-            self.channel.seal_and_send(&bytes, self.address, to);
+            self.channel
+                .seal_and_send(&bytes, self.address, to, self.codec.urgency());
         }
         Ok(())
     }
@@ -273,6 +280,6 @@ impl Socket for SealedSocket {
 }
 
 /// Ignores poisoning: the data behind these locks is consistent between any two statements.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

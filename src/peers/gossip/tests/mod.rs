@@ -77,6 +77,25 @@ async fn a_published_value_reaches_all_members_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn at_rest_all_gossip_can_wait_but_a_new_value_still_arrives_at_once() {
+    let network = Network::new();
+    let peers = start_nodes(&network, 3);
+    wait_until_all_are_live(&peers).await;
+    sleep(Duration::from_secs(10)).await;
+    let urgent = network.urgent();
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!(network.urgent(), urgent);
+    assert!(peers.iter().all(|peer| peer.live() == 2));
+
+    let begun_at = Instant::now();
+    peers[0].publish("cfg", "1");
+    let has_value = |peer: &Peer| peer.value("node1", "cfg").is_some();
+    wait_until("the value", || peers[1..].iter().all(has_value)).await;
+    let waited = begun_at.elapsed();
+    assert!(waited <= Duration::from_millis(60), "{waited:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_value_of_a_new_member_arrives_before_the_member_counts_as_live() {
     let network = Network::new();
     let peers = start_nodes(&network, 2);
@@ -315,7 +334,7 @@ async fn invalid_keys_and_values_are_not_published() {
 #[test]
 fn datagrams_are_dropped_and_counted_when_the_queue_is_full() {
     // The supervisor does not run, so nothing takes datagrams from the queue.
-    let send = Box::new(|_: &[u8], _| ());
+    let send = Box::new(|_: &[u8], _, _| ());
     let (gossip, _supervisor) = assemble(
         network::settings(1),
         send,

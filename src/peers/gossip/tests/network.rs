@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::super::transport::{Datagram, lock};
-use super::super::{Directory, Gossip, Report, Reporter, assemble};
+use super::super::{Directory, Gossip, Report, Reporter, Urgency, assemble};
 use crate::Identity;
 use chinthe_core::Incarnation;
 use chinthe_wire::seal::Keyring;
@@ -36,6 +36,7 @@ struct State {
     /// Of the random numbers that decide which datagrams are lost.
     random: u64,
     recorded: Option<Vec<Recorded>>,
+    urgent: usize,
 }
 
 impl Network {
@@ -52,6 +53,11 @@ impl Network {
 
     pub(super) fn disconnect(&self, number: u8) {
         lock(&self.0).inboxes.remove(&address(number));
+    }
+
+    /// How many datagrams have had news.
+    pub(super) fn urgent(&self) -> usize {
+        lock(&self.0).urgent
     }
 
     pub(super) fn set_loss(&self, percent: u64) {
@@ -223,9 +229,18 @@ pub(super) fn start_with(
     let own = Arc::new(Mutex::new(settings.address));
     let wire = Arc::clone(network);
     let from = Arc::clone(&own);
-    let send = Box::new(move |datagram: &[u8], to| {
+    let send = Box::new(move |datagram: &[u8], to, urgency| {
         let from = *lock(&from);
-        wire.send(from, to, datagram);
+        if urgency == Urgency::News {
+            lock(&wire.0).urgent += 1;
+            return wire.send(from, to, datagram);
+        }
+        // It waits for the next advertisement.
+        let (wire, datagram) = (Arc::clone(&wire), datagram.to_vec());
+        tokio::spawn(async move {
+            sleep(Duration::from_millis(100)).await;
+            wire.send(from, to, &datagram);
+        });
     });
     let (gossip, supervisor) = assemble(settings, send, reporter, Box::new(move || clock));
     gossip.set_peers((1..=9).map(address));

@@ -26,7 +26,7 @@ impl Node {
         let (sender, reports) = mpsc::channel();
         let report: Reporter = Arc::new(move |report| drop(sender.send(report)));
         let sending = socket.try_clone().unwrap();
-        let send = Box::new(move |datagram: &[u8], to| drop(sending.send_to(datagram, to)));
+        let send = Box::new(move |datagram: &[u8], to, _| drop(sending.send_to(datagram, to)));
         let gossip = Arc::new(Gossip::start(settings, send, report).unwrap());
         gossip.publish([(STATE.into(), "up".into())]);
         let receiving = socket.try_clone().unwrap();

@@ -204,7 +204,7 @@ fn read_gossip(lab: &Lab, world: &World) -> Result<Directory, Box<dyn Error>> {
         cookies: random(),
     };
     let sending = socket.try_clone()?;
-    let send = Box::new(move |datagram: &[u8], to| drop(sending.send_to(datagram, to)));
+    let send = Box::new(move |datagram: &[u8], to, _| drop(sending.send_to(datagram, to)));
     let (sender, reports) = mpsc::channel();
     let gossip = Gossip::start(
         identity,
