@@ -32,9 +32,8 @@ fn lost_names(old: &RunningService, config: &Config) -> Vec<String> {
         return Vec::new();
     }
     if old.server_names.is_empty() {
-        // The operator gives the only site its names, and they are probably those of its clients.
-        let has_got_names = successors.iter().any(|new| new.id == old.id);
-        return Vec::from_iter((!has_got_names).then(|| DEFAULT_CLIENTS.to_owned()));
+        // Also if it gets names itself: nobody knows whether its clients ask for these.
+        return vec![DEFAULT_CLIENTS.to_owned()];
     }
     let is_kept = |name: &String| {
         let mut entries = successors.iter().flat_map(|new| &new.server_names);
@@ -137,6 +136,7 @@ mod tests {
             (true, true)
         );
         assert_eq!(judge(&[], &[("b", 443, "b.org")]), (true, false));
+        assert_eq!(judge(&[], &[("a", 443, "a.ogr")]), (true, false));
         assert_eq!(
             judge(&["a.org", "b.org"], &[("a", 443, "a.org")]),
             (false, true)
@@ -149,7 +149,6 @@ mod tests {
             (&["x.a.org"][..], &[("b", 443, "*.a.org")][..]),
             (&["a.org"], &[("a", 443, "")]),
             (&[], &[("b", 443, ""), ("c", 443, "c.org")]),
-            (&[], &[("a", 443, "a.org")]),
             (&["a.org"], &[("b", 80, "")]),
         ] {
             assert_eq!(judge(names, new), (false, false), "{names:?} {new:?}");
