@@ -101,7 +101,7 @@ fn check_limits(case: &Case) -> Vec<Finding> {
         } else {
             Finding::warning(
                 format!("{owner} has no real-time priority, so under high load the other nodes can take this node for dead"),
-                "set `LimitRTPRIO=11` in the systemd unit, as config/chinthe.service does; in a container, its host has to allow that limit",
+                "the systemd unit needs `LimitRTPRIO=11`, which the packaged one has; in a container, its host has to allow that limit, too",
             )
         });
     }
