@@ -417,3 +417,43 @@ fn nodes_whose_kernels_are_too_slow_to_add_the_address_leave_the_vip_to_another_
         }
     }
 }
+
+/// Prints the table of slow networks in `tests/bench/README.md`.
+#[test]
+fn on_a_slow_network_a_node_takes_over_and_with_a_majority_only_one() {
+    for majority in [false, true] {
+        for round_trip in [2, 20, 80, 250].map(Duration::from_millis) {
+            let mut gaps = Vec::new();
+            let mut longest_overlap = Duration::ZERO;
+            for seed in 0..21 {
+                let common = Common {
+                    majority,
+                    fenced: true,
+                    hang_timeout: Duration::from_secs(2),
+                    ..Common::plain(Duration::from_millis(100))
+                };
+                let mut world = cluster_with(3, seed, &common);
+                world.network.quality.delay = round_trip / 2;
+                wait_about(&mut world, Duration::from_secs(5));
+                world.inject(&Fault::PowerOff(0));
+                let holders =
+                    |world: &World| world.machines.iter().filter(|one| one.answers(0)).count();
+                let (mut gap, mut overlap) = (Duration::ZERO, Duration::ZERO);
+                for _ in 0..6000 {
+                    world.run_to(world.now + STEP);
+                    gap += STEP * u32::from(holders(&world) == 0);
+                    overlap += STEP * u32::from(holders(&world) > 1);
+                }
+                assert_eq!(holders(&world), 1, "{round_trip:?}, seed {seed}");
+                gaps.push(gap);
+                longest_overlap = longest_overlap.max(overlap);
+            }
+            gaps.sort();
+            let gap = gaps[gaps.len() / 2];
+            println!(
+                "majority {majority}, {round_trip:?}: gap {gap:?}, two holders {longest_overlap:?}"
+            );
+            assert!(!majority || longest_overlap.is_zero(), "{round_trip:?}");
+        }
+    }
+}
