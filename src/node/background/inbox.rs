@@ -108,6 +108,7 @@ pub(crate) enum DriverNotification {
 /// queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum NotificationSubject {
+    Backend(BackendId, Option<SocketAddr>),
     Path(u64),
     Notified(VipId),
     Agent(BackendId, SocketAddr),
@@ -122,6 +123,10 @@ type InboxOverflow = Arc<Mutex<BTreeMap<NotificationSubject, DriverNotification>
 impl DriverNotification {
     fn overflow_subject(&self) -> Option<NotificationSubject> {
         Some(match self {
+            // The next check can be an hour away, and a node isn't ready without the first one.
+            Self::Health(HealthReport::Backend(result)) if !result.is_repeated => {
+                NotificationSubject::Backend(result.backend, result.address)
+            }
             Self::Health(HealthReport::Path { number, .. }) => NotificationSubject::Path(*number),
             Self::Health(HealthReport::Notified { change, .. }) => {
                 NotificationSubject::Notified(change.vip.id)
@@ -369,6 +374,23 @@ mod tests {
         assert_eq!(first.try_recv(), Err(oneshot::error::TryRecvError::Empty));
         assert_eq!(last.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         drop(inbox);
+    }
+
+    #[test]
+    fn a_full_inbox_keeps_the_first_result_of_each_backend() {
+        let (sender, inbox) = driver_inbox_channel().unwrap();
+        for number in 0..10_000 {
+            let result = chinthe_health::HealthCheckResult {
+                backend: BackendId(number),
+                address: None,
+                outcome: Ok(std::time::Duration::ZERO),
+                began_at: std::time::Instant::now(),
+                is_repeated: false,
+                is_extra: false,
+            };
+            sender.send(DriverNotification::Health(HealthReport::Backend(result)));
+        }
+        assert_eq!(inbox.take_all().len(), 10_000);
     }
 
     #[test]
