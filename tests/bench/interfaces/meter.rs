@@ -24,6 +24,8 @@ pub(crate) const COMPRESSED_METRICS: &str = "/metrics with gzip";
 const AFTERMATH: Duration = Duration::from_millis(250);
 /// The first announcements, and the frequent gossip of a new cluster, are over after this time.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
+/// A server that needs more than this part of a core is still busy with its start.
+const BUSY: f64 = 0.06;
 
 /// The figure of each row.
 pub(crate) type Figures = BTreeMap<String, f64>;
@@ -73,6 +75,10 @@ impl<'a> Meter<'a> {
     pub(crate) fn start(servers: Vec<u32>, plan: &'a Plan) -> Result<Self> {
         let mut meter = Self::new(servers, plan);
         pause(plan.settle_time() / 3);
+        let began = Instant::now();
+        while !plan.is_smoke && meter.load_within(AFTERMATH * 8)? > BUSY {
+            ensure!(began.elapsed() < SETTLE_TIME * 20, "the server stays busy");
+        }
         let loads = (0..plan.runs).map(|_| meter.load_within(AFTERMATH));
         meter.idle_load = median(loads.collect::<Result<_>>()?);
         Ok(meter)

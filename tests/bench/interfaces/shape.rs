@@ -5,6 +5,9 @@ use std::fmt;
 use chinthe_lab::TARGET;
 use serde::{Deserialize, Serialize};
 
+/// The first checks of eight large nodes overload the web servers, and some have to be repeated.
+const RETRIES: &str = "timeout = '2s', interval_down = '2s', interval_fast = '2s'";
+
 /// The node that holds the VIP, and answers all requests.
 pub(crate) const HOLDER: &str = "ha1";
 /// Where both proxies have their pages.
@@ -60,7 +63,7 @@ impl Shape {
                 )
             });
             format!(
-                "[[service]]\nname = 's{service}'\nlisten = ['0.0.0.0:{}']\ncheck = {{ interval = '{}' }}\n{}",
+                "[[service]]\nname = 's{service}'\nlisten = ['0.0.0.0:{}']\ncheck = {{ interval = '{}', {RETRIES} }}\n{}",
                 port(service),
                 self.check_interval(),
                 backends.collect::<String>()
