@@ -32,7 +32,7 @@ fn lost_names(old: &RunningService, config: &Config) -> Vec<String> {
         return Vec::new();
     }
     if old.server_names.is_empty() {
-        // Also if it gets names itself: nobody knows whether its clients ask for these.
+        // Also if it gets names itself: the node does not record which ones its clients ask for.
         return vec![DEFAULT_CLIENTS.to_owned()];
     }
     let is_kept = |name: &String| {
