@@ -254,3 +254,22 @@ fn the_error_says_whether_the_port_is_in_use_or_the_address_is_wrong() {
         "192.0.2.1 is not an address of this machine"
     );
 }
+
+#[test]
+fn routine_gossip_leaves_with_the_next_advertisement() {
+    let mut peers = open("a", 201, SECRET, "web");
+    let other = bind(address(202)).unwrap();
+    let send = peers.gossip_sender();
+    // A stall of this test lets the advertisement become overdue.
+    let waits = (0..10).any(|_| {
+        peers.advertise(advertisement("a", 1), false);
+        send(b"x", address(202), gossip::Urgency::Routine);
+        other.recv(&mut [0]).is_err()
+    });
+    assert!(waits);
+    peers.advertise(advertisement("a", 1), false);
+    other.set_nonblocking(false).unwrap();
+    let timeout = Some(Duration::from_secs(20));
+    other.set_read_timeout(timeout).unwrap();
+    assert_eq!(other.recv(&mut [0]).unwrap(), 1);
+}
