@@ -64,24 +64,30 @@ pub(crate) fn main(chart: Option<&str>) -> Result<()> {
             serde_json::from_slice(&output.stdout)
                 .with_context(|| format!("{contender} has no result"))
         };
-        let both = [run("keepalived")?, run("chinthe")?];
-        let pair =
-            |figure: fn(&Sample) -> String| format!("{}, {}", figure(&both[0]), figure(&both[1]));
+        // With 250 VIPs on a small machine, keepalived can fail to serve its client in time.
+        let theirs = run("keepalived")
+            .inspect_err(|error| eprintln!("{error}"))
+            .ok();
+        let ours = run("chinthe")?;
+        let pair = |figure: fn(&Sample) -> String| {
+            let theirs = theirs.as_ref().map_or("–".into(), figure);
+            format!("{theirs}, {}", figure(&ours))
+        };
         println!(
             "| {vips}, {backends} | {} % | {} MB | {} s | {} ms | {} ms | {:.1} MB |",
             pair(|one| format!("{:.2}", one.cpu)),
             pair(|one| format!("{:.0}", one.megabytes)),
             pair(|one| format!("{:.1}", one.start.as_secs_f64())),
             pair(|one| one.gap.as_millis().to_string()),
-            both[1].status.as_millis(),
-            both[1].metrics as f64 / 1e6,
+            ours.status.as_millis(),
+            ours.metrics as f64 / 1e6,
         );
         rows.push((
             format!(
                 "{vips} VIP{}, {backends} backends",
                 if vips == 1 { "" } else { "s" }
             ),
-            both,
+            [theirs, Some(ours)],
         ));
     }
     chart.map_or(Ok(()), |path| {

@@ -18,6 +18,8 @@ mod broadcasts;
 mod cluster;
 mod contender;
 mod cost;
+#[path = "../proxy/current_haproxy.rs"]
+mod current_haproxy;
 mod fault;
 mod growth;
 mod init;
@@ -45,6 +47,7 @@ use std::env;
 use std::process::ExitCode;
 
 use contender::CONTENDERS;
+use current_haproxy::prefer_current_haproxy;
 use fault::FAULTS;
 use options::{HELP, OURS, Options, Request, THEIRS};
 use record::{Phase, Report, Run};
@@ -66,7 +69,8 @@ fn main() -> ExitCode {
             return sweep::one([fault, contender, number, longest, before, after]);
         }
         [growth::ARGUMENT, contender, vips, backends, ..] => {
-            return exit(growth::one(contender, vips, backends));
+            let haproxy = prefer_current_haproxy();
+            return exit(haproxy.and_then(|()| growth::one(contender, vips, backends)));
         }
         [largest::ARGUMENT, vips, backends] => return exit(largest::one(vips, backends)),
         ["--limits", ..] => return exit(largest::main()),
@@ -78,6 +82,9 @@ fn main() -> ExitCode {
     }
     match Request::read(arguments.into_iter()) {
         Ok(Request::Run(options)) => {
+            if let Err(error) = prefer_current_haproxy() {
+                return exit(Err(error));
+            }
             let report = sweep::sweep(&options);
             if options.compares {
                 return compare(&report, &options);

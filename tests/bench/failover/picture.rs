@@ -112,8 +112,8 @@ pub(crate) fn scale(report: &Report) -> String {
 }
 
 /// An SVG document with CPU time and memory by the size of the configuration. Each row has
-/// keepalived + haproxy, then chinthe.
-pub(crate) fn growth(rows: &[(String, [Sample; 2])]) -> String {
+/// keepalived + haproxy, then chinthe. A contender without a result has no bar.
+pub(crate) fn growth(rows: &[(String, [Option<Sample>; 2])]) -> String {
     let colours = [SCALE_LEGEND[0].1, SCALE_LEGEND[1].1];
     let mut body = String::new();
     for (left, heading, is_cpu) in [
@@ -124,6 +124,7 @@ pub(crate) fn growth(rows: &[(String, [Sample; 2])]) -> String {
         let largest = rows
             .iter()
             .flat_map(|(_, both)| both)
+            .flatten()
             .map(figure)
             .fold(0.0, f64::max);
         let _ = writeln!(
@@ -136,7 +137,11 @@ pub(crate) fn growth(rows: &[(String, [Sample; 2])]) -> String {
             if is_cpu {
                 let _ = writeln!(body, r#"<text x="12" y="{}">{title}</text>"#, y + BAR + 4.0);
             }
-            for (value, colour) in both.iter().map(figure).zip(colours) {
+            for (sample, colour) in both.iter().zip(colours) {
+                let Some(value) = sample.as_ref().map(figure) else {
+                    y += BAR;
+                    continue;
+                };
                 let width = value / largest * 270.0;
                 let _ = writeln!(
                     body,
