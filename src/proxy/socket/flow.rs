@@ -429,6 +429,7 @@ const BUFFER_SIZE: usize = 64 * 1024;
 const READS_PER_TURN: usize = 8;
 
 /// A turn also ends after this many bytes. A small request waits for about one turn in each direction.
+/// With half of this size, downloads lose about a tenth of their rate.
 const BYTES_PER_TURN: u64 = 2 << 20;
 
 /// A flow switches to splicing after this many full reads in a row.

@@ -5,6 +5,9 @@
 //! target it would stay full. The send buffer would add another megabyte. So the proxy stops that
 //! autotuning at the start of a transfer, and doubles both buffers whenever they limit the speed. A
 //! fast transfer soon returns to the kernel's autotuning, unless its source is on the local network.
+//!
+//! Small buffers for all transfers would slow the fast ones down. Smaller reads or `TCP_WINDOW_CLAMP`
+//! alone would still leave more than a megabyte in the receive buffer of a slow one.
 
 use std::net::TcpStream;
 use std::os::fd::AsRawFd;

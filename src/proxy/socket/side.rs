@@ -555,7 +555,8 @@ impl Pipes {
     }
 }
 
-/// Size of a pipe in bytes: the default limit for unprivileged users (`fs.pipe-max-size`).
+/// Size of a pipe in bytes: the default limit for unprivileged users (`fs.pipe-max-size`). A smaller
+/// pipe needs more system calls, and so more processor time for each byte.
 pub(crate) const PIPE_SIZE: usize = 1024 * 1024;
 
 /// Pipes per worker. Without a free pipe, data is copied.

@@ -155,6 +155,7 @@ impl BackendSide {
     }
 
     /// Level-triggered, which mio lacks, so `relay_answers` can leave datagrams in the socket.
+    /// It stops after the last missing answer, which saves one failing `recv` for each query.
     fn register(&self, token: Token, context: &WorkerContext) -> io::Result<()> {
         let data = EventData::new_u64(token.0 as u64);
         Ok(epoll::add(

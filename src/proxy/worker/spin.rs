@@ -9,6 +9,9 @@
 //!   matters more.
 //! * It has not spliced data. Large transfers do not depend on latency.
 //! * Polling was useful recently. After each failure, the next polls are rarer.
+//!
+//! The worker doesn't call `sched_yield` between its polls. With more busy threads than cores, that
+//! would make the slowest answers slower.
 
 use std::time::Duration;
 
