@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
+use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use crate::meter::{COMPRESSED_METRICS, Figures, Meter, Plan, curl, prepare, run};
 use crate::shape::{HOLDER, Shape};
@@ -48,6 +49,11 @@ pub(crate) fn measure(
     shape: Shape,
     plan: &Plan,
 ) -> Result<Figures> {
+    if !shape.is_at_rest {
+        // With a real-time priority, the control loops of eight large nodes take both cores, and
+        // their health checks never pass. Real nodes have cores of their own.
+        remove_capability_from_bounding_set(CapabilitySet::SYS_NICE)?;
+    }
     let imported = sandbox.directory().join("haproxy.cfg");
     let lab = Lab::builder(sandbox)
         .program(program)
