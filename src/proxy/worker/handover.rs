@@ -18,7 +18,7 @@ use crate::udp::table::moved::MovedDatagram;
 use chinthe_core::{EndpointId, ServiceId, Time};
 
 /// A batch ends at this number of entries, or of unsent bytes. Its connections stand still until the
-/// new daemon has all of it.
+/// new daemon has all of it. Smaller batches make an upgrade longer, and that pause hardly shorter.
 const BATCH_ENTRIES: usize = 256;
 const BATCH_BYTES: usize = 4 << 20;
 
