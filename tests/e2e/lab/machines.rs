@@ -1,9 +1,10 @@
 //! The lab itself: its faults have the intended effect, and its tools notice them.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::{SocketAddr, SocketAddrV4, TcpStream};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use chinthe_lab::{ClientPlan, ExchangeFailure, Lab, LabError, Machine, Sandbox};
 
@@ -18,6 +19,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(isolated_machines_reach_all_but_each_other).long(),
     test_fn!(the_arp_monitor_sees_who_answers).long(),
     test_fn!(the_arp_monitor_sees_two_answerers),
+    test_fn!(an_address_is_removed_also_if_a_program_removes_it_at_the_same_time).long(),
     test_fn!(the_client_counts_failures_of_a_stopped_web_server).long(),
     test_fn!(the_client_measures_the_gap_of_a_pulled_cable),
     test_fn!(a_machine_boots_with_an_empty_run_directory).long(),
@@ -165,6 +167,27 @@ fn the_arp_monitor_sees_two_answerers(sandbox: Sandbox) -> Outcome {
     let mut both = arp_monitor.doubles()[0].answerers.clone();
     both.sort();
     assert_eq!(both, ["ha1", "ha2"]);
+    Ok(())
+}
+
+/// A daemon that loses one address of a VIP removes the others.
+fn an_address_is_removed_also_if_a_program_removes_it_at_the_same_time(
+    sandbox: Sandbox,
+) -> Outcome {
+    let commands = sandbox.directory().join("commands");
+    let lab = machines_alone(sandbox)?;
+    let (ha1, vip) = (lab.machine("ha1")?, *chinthe_lab::TARGET.ip());
+    let round = format!("address add {vip}/32 dev eth1\naddress delete {vip}/32 dev eth1\n");
+    fs::write(&commands, round.repeat(5000))?;
+    let mut ip = ha1.command("ip");
+    // `ip` loses the race, too.
+    ip.args(["-force", "-batch"]).arg(commands);
+    let mut program = ip.stderr(Stdio::null()).spawn()?;
+    let mut failures = Vec::new();
+    while program.try_wait()?.is_none() {
+        failures.extend(ha1.remove_address(vip).err());
+    }
+    assert!(failures.is_empty(), "{}", failures[0]);
     Ok(())
 }
 

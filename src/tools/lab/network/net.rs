@@ -221,7 +221,12 @@ impl Links {
                 .set_address_filter(address)
                 .execute();
             while let Some(message) = found.try_next().await? {
-                addresses.del(message).execute().await?;
+                match addresses.del(message).execute().await {
+                    // A daemon has removed it in the meantime.
+                    Err(rtnetlink::Error::NetlinkError(refusal))
+                        if refusal.to_io().kind() == io::ErrorKind::AddrNotAvailable => {}
+                    result => result?,
+                }
             }
             Ok(())
         })
