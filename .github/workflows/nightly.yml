@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        mode: [--search, --long, --recipes, --kernels, --scale, --fresh beside_haproxy 1000, --fresh status 100]
+        mode: [--search, --long, --package, --recipes, --kernels, --scale, --fresh beside_haproxy 1000, --fresh status 100]
     uses: ./.github/workflows/tests.yml
     with:
       mode: ${{ matrix.mode }}
