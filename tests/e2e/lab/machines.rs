@@ -180,7 +180,7 @@ fn an_address_is_removed_also_if_a_program_removes_it_at_the_same_time(
     let round = format!("address add {vip}/32 dev eth1\naddress delete {vip}/32 dev eth1\n");
     fs::write(&commands, round.repeat(5000))?;
     let mut ip = ha1.command("ip");
-    // `ip` loses the race, too.
+    // With `-force`, `ip` goes on when the lab has removed the address first.
     ip.args(["-force", "-batch"]).arg(commands);
     let mut program = ip.stderr(Stdio::null()).spawn()?;
     let mut failures = Vec::new();
