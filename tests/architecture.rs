@@ -81,12 +81,36 @@ fn the_crate_with_privileges_depends_on_no_http_tls_or_gossip() {
 
 #[test]
 fn the_core_and_the_election_depend_only_on_libraries_without_io() {
-    let allowed = ["chinthe-election", "ipnet", "serde", "strum"]
-        .map(str::to_owned)
-        .into();
-    for package in ["chinthe-core", "chinthe-election"] {
+    let allowed = [
+        "chinthe-election",
+        "chinthe-model",
+        "ipnet",
+        "serde",
+        "strum",
+    ]
+    .map(str::to_owned)
+    .into();
+    for package in ["chinthe-core", "chinthe-election", "chinthe-model"] {
         let used = dependencies(package, 1);
         assert!(!used.is_empty() && used.is_subset(&allowed), "{used:?}");
+    }
+}
+
+#[test]
+fn the_crates_that_carry_out_decisions_do_not_depend_on_the_core() {
+    for name in ["config", "wire", "proxy", "health", "privileged"] {
+        let used = dependencies(&format!("chinthe-{name}"), u8::MAX);
+        assert!(used.contains("chinthe-model"), "{name}: {used:?}");
+        assert!(!used.contains("chinthe-core"), "{name} depends on the core");
+    }
+}
+
+#[test]
+fn the_election_knows_no_backend() {
+    for path in sources(Path::new("src/election")) {
+        let text = fs::read_to_string(&path).expect("source is UTF-8 text");
+        let knows = text.to_lowercase().contains("backend");
+        assert!(!knows, "{} names a backend", path.display());
     }
 }
 

@@ -44,7 +44,7 @@ mod documentation;
 
 mod host;
 
-pub use chinthe_core::{Balance, ProxyHeader};
+pub use chinthe_model::{Balance, ProxyHeader};
 pub use ipnet::IpNet;
 
 pub use self::changes::{Difference, admin_listeners_digest, difference, digest, hex};

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use chinthe_core::timing::{LONGEST_HANG_TIMEOUT, SHORTEST_HANG_TIMEOUT};
-use chinthe_core::{Balance, Placement, ProbeMethod, ProxyHeader};
+use chinthe_model::timing::{LONGEST_HANG_TIMEOUT, SHORTEST_HANG_TIMEOUT};
+use chinthe_model::{Balance, Placement, ProbeMethod, ProxyHeader};
 use ipnet::IpNet;
 
 use crate::model::{

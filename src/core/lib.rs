@@ -16,7 +16,7 @@
 //!
 //! | module | has |
 //! |---|---|
-//! | `model` | the data that all parts share: settings, overrides, results of checks |
+//! | `model` | the data that all parts share: indicators, overrides, and all of [`chinthe_model`] |
 //! | `path_checks` | path checks, and what their results mean |
 //! | `output` | the outputs |
 //! | `services` | backends and checks, and which backends get clients |
@@ -66,22 +66,21 @@ pub use self::control::{
     Core, GuardInput, Input, MemberGossip, Observation, PeerInput, SavedState, ideal_guard_reply,
     notify, round, supervisor,
 };
-pub use self::local::{ClusterObservation, NodeInput, NodeObservation, Transfers};
+pub use self::local::{ClusterObservation, NodeInput, NodeObservation};
 pub use self::model::*;
 pub use self::output::{Claimant, DrainLimit, Output};
 pub use self::overrides::{OverrideObservation, RestoredOverrides};
 pub use self::path_checks::{PathInput, PathObservation};
-pub use self::policy::{Candidacy, MoveRefusal, PriorityContribution, Shortage, SuccessionOrder};
+pub use self::policy::{MoveRefusal, Shortage, SuccessionOrder};
 pub use self::reload_outlook::ReloadOutlook;
 pub use self::services::{
-    Backend, BackendObservation, BackendReach, CheckObservation, CheckResult, Endpoint,
-    EndpointObservation, EndpointState, Health, HealthInput, ObservedBackends, Pool, PoolTarget,
-    Pools, Service, ServiceObservation, Services,
+    Backend, BackendObservation, CheckObservation, Endpoint, EndpointObservation, Health,
+    HealthInput, MemberVerdicts, ObservedBackends, Service, ServiceObservation, Services,
 };
 pub use self::vip::{CandidateObservation, Holders, VipInput, VipInstance, VipObservation, Vips};
 pub use chinthe_election::members::{
     Absence, BLOCKED_INTERVALS, ConfiguredNode, Member, MemberObservation, MemberState,
-    MemberVerdicts, MemberWithVipEntry, Members, NodeRecord, Roster, silence_until_suspect,
+    MemberWithVipEntry, Members, NodeRecord, Roster,
 };
-pub use chinthe_election::quorum::{KnownVoterLists, Quorum, VoterChangeError};
+pub use chinthe_election::quorum::{KnownVoterLists, Quorum, VoteCounting, VoterChangeError};
 pub use chinthe_election::{Rank, guard};

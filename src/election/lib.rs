@@ -20,8 +20,8 @@
 //!
 //! use chinthe_election::guard::VipOrder;
 //! use chinthe_election::members::Members;
-//! use chinthe_election::model::{timing::Timing, *};
 //! use chinthe_election::{Election, ElectionAction, ElectionSituation, OwnCandidacy, Rank};
+//! use chinthe_model::{timing::Timing, *};
 //!
 //! const VIP: VipId = VipId(1);
 //! const TIMING: Timing = Timing {
@@ -142,7 +142,6 @@
 //!
 //! | module | has |
 //! |---|---|
-//! | [`model`] | ids, times, messages, and the timers that follow from the settings |
 //! | [`guard`] | the decisions of the guard process: when the kernel has an address, and may answer for it |
 //! | [`members`] | the other nodes, and their latest advertisements |
 //! | [`quorum`] | the votes of a majority |
@@ -151,8 +150,6 @@
 //! | `situation` | [`ElectionSituation`]: the holders, claims and ranks that one decision reads |
 //! | `vacancy` | when a backup may claim the VIP, and which probes it still needs |
 //! | `state_machine` | [`Election`] |
-
-pub mod model;
 
 pub mod guard;
 

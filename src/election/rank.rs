@@ -4,7 +4,7 @@ use std::cmp::{Ordering, Reverse};
 use std::net::IpAddr;
 
 use crate::members::{MemberWithVipEntry, Members};
-use crate::model::{ADDRESS_OWNER, Time, VipAdvertisement, VipId};
+use chinthe_model::{ADDRESS_OWNER, Time, VipAdvertisement, VipId};
 
 /// The rank of a candidate for a VIP. Ranks are compared field by field, and the higher one wins.
 /// Each node advertises its own rank, so all nodes have the same order.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::members::Members;
-use crate::model::{MemberId, Resignation, Time};
+use chinthe_model::{MemberId, Resignation, Time};
 
 /// The time from the first sending of a resignation to the second. It doubles with each further
 /// attempt.
@@ -103,7 +103,7 @@ impl ResignationOutbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::VipId;
+    use chinthe_model::VipId;
 
     const PEER: MemberId = MemberId(2);
     const RESIGNATION: Resignation = Resignation {

@@ -5,11 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::members::{MemberWithVipEntry, Members, silence_until_suspect};
-use crate::model::timing::{self, GRANT_MARGIN, SENIORITY, Timing};
-use crate::model::{Cause, Mac, MemberId, ProbeMethod, Time, VipId, VipState};
+use crate::members::{MemberWithVipEntry, Members};
 use crate::quorum::Quorum;
+use crate::quorum::VoteCounting;
 use crate::rank::{Rank, best_living_holder};
+use chinthe_model::timing::{self, GRANT_MARGIN, SENIORITY, Timing, silence_until_suspect};
+use chinthe_model::{Cause, Mac, MemberId, ProbeMethod, Time, VipId, VipState};
 
 /// All that the election of one VIP reads besides its own state, at one moment: the members'
 /// advertisements, the majority's votes, this node's rank, and the timers.

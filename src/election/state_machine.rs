@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use self::State::{Acquiring, Backup, Claiming, Holding, Initialize, Releasing};
 use crate::guard::VipOrder;
 use crate::members::Members;
-use crate::model::timing::{FENCE_MARGIN, GUARD_ANSWER};
-use crate::model::{
-    Cause, Mac, MemberId, ProbeMethod, TakeoverPhases, Time, Transition, VipId, VipState,
-};
 use crate::quorum::VoteIntent;
 use crate::situation::ElectionSituation;
 use crate::vacancy::VipVacancy;
+use chinthe_model::timing::{FENCE_MARGIN, GUARD_ANSWER};
+use chinthe_model::{
+    Cause, Mac, MemberId, ProbeMethod, TakeoverPhases, Time, Transition, VipId, VipState,
+};
 
 /// This node's state machine in the election of one VIP, which keeps two nodes from answering for
 /// the VIP's addresses.

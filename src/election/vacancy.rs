@@ -8,11 +8,11 @@
 use std::time::Duration;
 
 use crate::guard::ProbeTarget;
-use crate::model::timing::{self, PROBE_INTERVAL_AFTER_REPLY, Timing};
-use crate::model::{
+use crate::situation::ElectionSituation;
+use chinthe_model::timing::{self, PROBE_INTERVAL_AFTER_REPLY, Timing};
+use chinthe_model::{
     ADDRESS_OWNER, Cause, Mac, MemberId, ProbeMethod, TakeoverPhases, Time, VipState,
 };
-use crate::situation::ElectionSituation;
 
 /// The number of unanswered ARP or ND probes that every takeover of a VIP needs, even after a
 /// resignation (R4 of `PROTOCOL.md`). The guard sends the third one after it has read the replies

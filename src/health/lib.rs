@@ -52,7 +52,7 @@ use self::tasks::backends::{BackendCheck, CheckedBackend, Down};
 use self::tasks::{Reporter, Task, backends, notify, path_checks, tracked};
 use self::thread::TaskThread;
 use chinthe_config::{Check, Service};
-use chinthe_core::{BackendId, CheckId};
+use chinthe_model::{BackendId, CheckId};
 
 /// Controls both threads. Dropping it stops all checks and kills their commands, after a short
 /// wait for those of `notify`.

@@ -11,7 +11,7 @@ use super::*;
 use crate::tasks::schedule::MIN_INTERVAL;
 use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind, Protocol};
 
-use chinthe_core::CheckFailure;
+use chinthe_model::CheckFailure;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const MILLISECOND: Duration = Duration::from_millis(1);

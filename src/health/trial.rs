@@ -15,7 +15,7 @@ use crate::tasks::backends::{self, CheckedBackend, GROUP_DISTANCE, GROUP_SIZE};
 use crate::tasks::lookups::Lookups;
 use crate::tasks::{names, tracked};
 use chinthe_config::{Check, HealthCheckKind, Service};
-use chinthe_core::{BackendId, CheckFailure, CheckId, CommandFailure, LastLines};
+use chinthe_model::{BackendId, CheckFailure, CheckId, CommandFailure, LastLines};
 
 /// The longest time for all checks of a trial, with their repetitions.
 pub const TIME_LIMIT: Duration = Duration::from_secs(12);

@@ -6,7 +6,7 @@ use std::io;
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::time::{ClockId, clock_gettime};
 
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 /// The real-time priority of the driver, the thread that runs the daemon's control loop: below the
 /// kernel's interrupt threads (50), above all ordinary processes.

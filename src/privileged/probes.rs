@@ -73,7 +73,7 @@ fn dry_run_nftables_table(table: fn(&TableName) -> NftBatch) -> io::Result<()> {
 /// last answered (`rtnetlink(7)`). A failed entry has none. This needs no privileges.
 pub fn look_up_neighbour_entry(
     ip: std::net::IpAddr,
-) -> Option<(chinthe_core::Mac, std::time::Duration)> {
+) -> Option<(chinthe_model::Mac, std::time::Duration)> {
     /// The length of `struct ndmsg`.
     const HEADER: usize = 12;
     const CLOCK_TICK: std::time::Duration = std::time::Duration::from_millis(10);
@@ -91,7 +91,7 @@ pub fn look_up_neighbour_entry(
     entries.iter().find_map(|entry| {
         let field = |kind| attribute_payloads(entry.get(HEADER..)?, kind).next();
         field(libc::NDA_DST).filter(|address| *address == octets(ip))?;
-        let mac = chinthe_core::Mac(field(libc::NDA_LLADDR)?.try_into().ok()?);
+        let mac = chinthe_model::Mac(field(libc::NDA_LLADDR)?.try_into().ok()?);
         let ticks = u32::from_ne_bytes(*field(libc::NDA_CACHEINFO)?.first_chunk()?);
         Some((mac, CLOCK_TICK * ticks))
     })

@@ -32,7 +32,7 @@ use crate::worker::Worker;
 use crate::worker::inbox::{WorkerCount, WorkerInbox, is_closed};
 use crate::worker::scan::Task;
 use chinthe_config::{self as config, IpNet};
-use chinthe_core::{BackendId, BackendLoads, BackendShares, ClientOrders, Pools, ServiceId, Time};
+use chinthe_model::{BackendId, BackendLoads, BackendShares, ClientOrders, Pools, ServiceId, Time};
 
 /// The listeners that change together with a [`Plan`].
 #[derive(Debug, Default)]

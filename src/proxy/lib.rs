@@ -83,7 +83,7 @@ mod handover;
 mod tests;
 
 pub use balance::pools::turns;
-pub use chinthe_core::{Pool, PoolTarget, Pools};
+pub use chinthe_model::{Pool, PoolTarget, Pools};
 pub use clients::refusals::Refusal;
 pub use context::AcceptedClient;
 pub use control::{ConnectWatch, ConnectionCount, Listeners, Proxy};

@@ -10,7 +10,7 @@
 use std::net::Ipv4Addr;
 
 use crate::ip::AddressUse;
-use chinthe_core::Mac;
+use chinthe_model::Mac;
 
 /// The length of each packet.
 const LENGTH: usize = 28;

@@ -1,6 +1,6 @@
 //! Ids: the first eight bytes of the BLAKE3 hash of a name.
 
-use chinthe_core::{BackendId, CheckId, MemberId, ServiceId, VipId};
+use chinthe_model::{BackendId, CheckId, MemberId, ServiceId, VipId};
 
 /// The id of the node with this name.
 pub fn member_id(name: &str) -> MemberId {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use chinthe_core::{BackendLoad, LoadReport, LoadReports};
+use chinthe_model::{BackendLoad, LoadReport, LoadReports};
 
 /// The numbers of a [`LoadReport`] that keep the connections below the limit.
 #[derive(Default, PartialEq, Serialize, Deserialize)]

@@ -18,8 +18,8 @@ use strum::VariantArray;
 
 use crate::loads;
 use crate::seal::Reject;
-use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
-use chinthe_core::{
+use chinthe_model::timing::LONGEST_HANG_TIMEOUT;
+use chinthe_model::{
     Advertisement, Cause, Extension, Fitness, HandOverRefusal, Holder, Mac, MemberId, Message,
     Reason, Verdict, VipAdvertisement, VipId, VipState,
 };
@@ -357,7 +357,7 @@ impl Entry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use chinthe_core::{
+    use chinthe_model::{
         ConnectionList, Grant, Incarnation, IndicatorId, IndicatorReport, LastSeen, ListenerState,
         Listeners, PathCheckFindings, PortId, PortReachability, RequestedAddress, Resignation,
         TcpConnection, VoteRequest, Voters,
@@ -581,16 +581,16 @@ mod tests {
         let mut advertisement = advertisement();
         advertisement.extension.unsteady_services = vec![IndicatorId(70_000)];
         advertisement.extension.newest_generation = 3;
-        let service = chinthe_core::ServiceId(u64::MAX);
+        let service = chinthe_model::ServiceId(u64::MAX);
         advertisement.extension.steady_backends.insert(service, 0);
         advertisement.extension.lost_backends.insert(service, 999);
         advertisement.wall_clock_microseconds = 999;
-        advertisement.extension.file_generations = vec![chinthe_core::FileGeneration {
+        advertisement.extension.file_generations = vec![chinthe_model::FileGeneration {
             file: [7; 8],
             generation: 3,
         }];
         advertisement.vips[0].fitness.has_older_file = true;
-        let load = chinthe_core::LoadReport {
+        let load = chinthe_model::LoadReport {
             limit: 300,
             reserved: 200,
             is_changing: true,
@@ -609,9 +609,9 @@ mod tests {
     #[test]
     fn each_value_of_a_report_about_a_backend_arrives() {
         let mut advertisement = advertisement_with_backends();
-        let report = chinthe_core::LoadReport {
+        let report = chinthe_model::LoadReport {
             limit: 1,
-            load: chinthe_core::BackendLoad {
+            load: chinthe_model::BackendLoad {
                 open: 2,
                 waiting: 3,
                 longest_wait: Duration::from_millis(4),

@@ -11,7 +11,7 @@
 use std::net::Ipv6Addr;
 
 use crate::ip::AddressUse;
-use chinthe_core::Mac;
+use chinthe_model::Mac;
 
 /// The destination MAC address of announcements: all nodes, RFC 2464 section 7.
 pub const ALL_NODES_MAC: Mac = Mac([0x33, 0x33, 0, 0, 0, 1]);

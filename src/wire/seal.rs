@@ -58,7 +58,7 @@ use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use serde::{Deserialize, Serialize};
 use strum::{FromRepr, IntoStaticStr};
 
-use chinthe_core::{Incarnation, MemberId, Time};
+use chinthe_model::{Incarnation, MemberId, Time};
 
 pub use self::keyring::{Keyring, Sealer};
 pub use self::reject::Reject;

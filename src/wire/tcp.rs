@@ -1,6 +1,6 @@
 //! The TCP segment that makes a waiting client send an ACK.
 
-use chinthe_core::TcpConnection;
+use chinthe_model::TcpConnection;
 
 use crate::ip::{checksum, octets};
 

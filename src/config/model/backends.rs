@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use chinthe_core::{BackendAddress, BackendId, BackendSettings, ProxyHeader};
+use chinthe_model::{BackendAddress, BackendId, BackendSettings, ProxyHeader};
 
 use super::endpoint::Endpoint;
 use super::health_check::{HealthCheck, HealthCheckKind};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use chinthe_core::CheckId;
+use chinthe_model::CheckId;
 
 use super::health_check::HealthCheck;
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use chinthe_core::NamedNode;
+use chinthe_model::NamedNode;
 
 use super::endpoint::Endpoint;
 

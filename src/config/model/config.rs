@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use chinthe_core::path_checks::listening_addresses_at;
-use chinthe_core::{CheckId, PriorityContribution, ServiceId, Tracked, Weight};
+use chinthe_model::listening_addresses_at;
+use chinthe_model::{CheckId, PriorityContribution, ServiceId, Tracked, Weight};
 
 use super::admin::Admin;
 use super::checks::{Check, CheckKind};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chinthe_core::{CheckFailure, ProxyHeader};
+use chinthe_model::{CheckFailure, ProxyHeader};
 
 use super::steps::Step;
 use super::words::MysqlLogin;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::{Config, Identity, Vip};
-use chinthe_core::VipId;
+use chinthe_model::VipId;
 
 /// This node and its running configuration.
 #[derive(Debug, Clone)]

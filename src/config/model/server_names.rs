@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use chinthe_core::ServiceId;
+use chinthe_model::ServiceId;
 
 /// A client that has sent no hello after this time gets the default service.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5);

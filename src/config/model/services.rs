@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use chinthe_core::{Balance, ServiceId};
+use chinthe_model::{Balance, ServiceId};
 use ipnet::IpNet;
 
 use super::backends::Backend;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use chinthe_core::{
+use chinthe_model::{
     CheckId, PathCheckSettings, Placement, PreemptPolicy, ProbeMethod, ServiceId, Tracked, VipId,
     VipSettings, Weight,
 };

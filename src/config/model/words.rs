@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use chinthe_core::{Balance, Placement, ProbeMethod, ProxyHeader};
+use chinthe_model::{Balance, Placement, ProbeMethod, ProxyHeader};
 use serde::{Deserialize, Serialize};
 
 use super::endpoint::Endpoint;

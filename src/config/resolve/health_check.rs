@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chinthe_core::ProxyHeader;
+use chinthe_model::ProxyHeader;
 
 use super::steps;
 use crate::errors::{Findings, shown};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chinthe_core::{Candidacy, Tracked, Weight};
+use chinthe_model::{Candidacy, Tracked, Weight};
 use toml_writer::ToTomlKey;
 
 use super::lookups::enabled_services;

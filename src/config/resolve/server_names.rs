@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use chinthe_core::wildcard;
+use chinthe_model::wildcard;
 
 use super::lookups::enabled_services;
 use super::unique::Unique;

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use chinthe_core::{Placement, Tracked, silence_until_suspect};
+use chinthe_model::timing::silence_until_suspect;
+use chinthe_model::{Placement, Tracked};
 use chinthe_wire::{check_id, service_id, vip_id};
 
 use super::lookups::{enabled_services, positioned_addresses};

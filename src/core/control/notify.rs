@@ -14,16 +14,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::local::NodeObservation;
+use crate::model::timing::OUTDATED_NOTIFY_TIME;
 use crate::model::{Cause, Time, Transition, VipId, VipState};
 use crate::vip::{VipInstance, Vips};
 use chinthe_election::members::Members;
 
-/// How long a `notify` command may keep running after the next transition of its VIP.
-pub const OUTDATED_TIME: Duration = Duration::from_secs(2);
 /// After a split brain, the remaining holder runs its `notify` commands again, so that they have
 /// the last effect. It waits this long after the last sign of the other holder, until that node's
 /// commands have surely ended.
-const AFTER_CONFLICT: Duration = OUTDATED_TIME.saturating_add(Duration::from_millis(500));
+const AFTER_CONFLICT: Duration = OUTDATED_NOTIFY_TIME.saturating_add(Duration::from_millis(500));
 /// The first and the longest pause before failed `notify` commands run again.
 const FAILURE_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// The first and the longest pause between runs of `notify` while the path checks fail. The pauses

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::{NodeState, Transfers};
-use crate::model::{MemberId, Time};
+use super::NodeState;
+use crate::model::{MemberId, Time, Transfers};
 use crate::output::Effects;
 use crate::path_checks::PathInput;
 

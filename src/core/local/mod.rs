@@ -21,7 +21,6 @@ pub(crate) use self::readiness::Readiness;
 pub(crate) use self::results::{
     IndicatorResults, IndicatorSample, IndicatorStreak, REPETITION_TIME,
 };
-pub use self::transfers::Transfers;
 
 use self::readiness::ReadinessFacts;
 use self::transfers::ConnectionSyncWait;

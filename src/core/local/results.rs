@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::{Indicator, IndicatorId, IndicatorReport, Time, Verdict};
+use crate::model::{CheckResult, Indicator, IndicatorId, IndicatorReport, Time, Verdict};
 use crate::output::{Effects, Output};
-use crate::services::{CheckResult, Services};
+use crate::services::Services;
 use chinthe_election::members::{Member, Members};
 
 /// The most results of indicators (checks, services, gateways and so on) that one advertisement

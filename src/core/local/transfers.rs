@@ -15,26 +15,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::model::{Time, VipState};
+use crate::model::{Time, Transfers, VipState};
 use chinthe_election::members::{Member, Members};
-use serde::{Deserialize, Serialize};
 
 /// A node stops waiting for the bulk syncs of forwarded connections when none has made progress for
 /// this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The state of the bulk syncs in which nodes send each other their kernel-forwarded connections.
-/// Nodes are given by their addresses.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Transfers {
-    /// The nodes whose kernel-forwarded connections have all been replicated to this node.
-    pub received: BTreeSet<IpAddr>,
-    /// The nodes that have acknowledged all of this node's connections. A node that falls behind
-    /// leaves this set again.
-    pub confirmed: BTreeSet<IpAddr>,
-    /// A counter that increases while a bulk sync makes progress.
-    pub progress: u64,
-}
 
 /// Tracks the bulk syncs of forwarded connections that this node waits for, before it becomes ready
 /// or hands a VIP over.

@@ -16,13 +16,8 @@ pub(crate) use self::results::{HoldResult, OwnRole};
 pub use self::results::{PathCheckResults, PathObservation};
 
 use crate::model::{
-    FailureKind, Holder, ListenerState, Listeners, MemberId, PathCheckSettings, PortId, ServiceId,
-    VipId, wildcard,
+    FailureKind, Holder, ListenerState, Listeners, MemberId, PortId, ServiceId, VipId, wildcard,
 };
-
-/// How many ports of a service the path checks connect to. A range can have thousands of ports, and
-/// only its first ones are checked.
-const PORTS_PER_SERVICE: usize = 8;
 
 /// The time between two path checks through a VIP. A check needs 1.8 s to fail, so a hand-over
 /// follows within 5 s of a fault.
@@ -231,62 +226,10 @@ pub struct ClientActivity {
     pub last_served: BTreeMap<IpAddr, Duration>,
 }
 
-impl PathCheckSettings {
-    /// The addresses that path checks of this service connect to at a node's own address `ip`. The
-    /// ports of a kernel-forwarded service are included, because the kernel forwards path checks
-    /// there, too.
-    pub(crate) fn addresses_to_check_at_node(
-        &self,
-        ip: IpAddr,
-    ) -> impl Iterator<Item = SocketAddr> {
-        let forwarded = self
-            .listen
-            .iter()
-            .filter(move |at| self.is_forwarded && at.is_ipv4() == ip.is_ipv4());
-        let forwarded = forwarded.map(move |at| SocketAddr::new(ip, at.port()));
-        listening_addresses_at(ip, &self.listeners)
-            .chain(forwarded)
-            .take(PORTS_PER_SERVICE)
-    }
-
-    /// Whether the port of this address of a VIP has no listener at the nodes' own addresses.
-    pub(crate) fn is_only_at_vip(&self, address: SocketAddr) -> bool {
-        !self.is_forwarded && !self.listeners.contains(&wildcard(address))
-    }
-
-    /// The addresses that path checks of this service connect to at a VIP with the addresses `vip`.
-    /// They are the service's first ports at the first IPv4 and the first IPv6 address at which it
-    /// accepts clients.
-    pub fn addresses_to_check_at_vip(&self, vip: &[IpAddr]) -> impl Iterator<Item = SocketAddr> {
-        [true, false].into_iter().flat_map(move |is_ipv4| {
-            let mut ips = vip.iter().filter(|ip| ip.is_ipv4() == is_ipv4);
-            let first = ips.find(|ip| listening_addresses_at(**ip, &self.listen).next().is_some());
-            first
-                .into_iter()
-                .flat_map(|ip| listening_addresses_at(*ip, &self.listen).take(PORTS_PER_SERVICE))
-        })
-    }
-}
-
-/// The socket addresses at `ip` that `listeners` accept clients on: one for each listener that is
-/// bound to `ip`, or to the wildcard address of its IP version.
-pub fn listening_addresses_at(
-    ip: IpAddr,
-    listeners: &[SocketAddr],
-) -> impl Iterator<Item = SocketAddr> {
-    let has_ip = move |at: &&SocketAddr| {
-        let exact = SocketAddr::new(ip, at.port());
-        [exact.ip(), wildcard(exact).ip()].contains(&at.ip())
-    };
-    listeners
-        .iter()
-        .filter(has_ip)
-        .map(move |at| SocketAddr::new(ip, at.port()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::PathCheckSettings;
 
     #[test]
     fn a_port_is_only_at_the_vip_unless_it_has_a_wildcard_listener_or_the_kernel_forwards_it() {

@@ -15,14 +15,11 @@ use super::lead::{LeadOverHolder, Standing};
 use super::neighbours::NeighbourReachability;
 use super::path_checks::PathCheckPolicy;
 use super::ports::RESTART_TIME;
-use super::priority::{
-    Candidacy, PriorityContribution, base_priority_after_move, current_contribution,
-    effective_priority,
-};
+use super::priority::{base_priority_after_move, current_contribution, effective_priority};
 use crate::local::{Context, IndicatorSample};
 use crate::model::{
-    ADDRESS_OWNER, Cause, Fitness, Indicator, LinkState, Mac, MemberId, OverrideStamp, Placement,
-    Time, Tracked, VipId, VipSettings, VipState, splitmix64,
+    ADDRESS_OWNER, Candidacy, Cause, Fitness, Indicator, LinkState, Mac, MemberId, OverrideStamp,
+    Placement, PriorityContribution, Time, Tracked, VipId, VipSettings, VipState, splitmix64,
 };
 use crate::output::Output;
 use chinthe_election::members::{Member, MemberWithVipEntry};

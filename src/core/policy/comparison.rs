@@ -9,8 +9,7 @@ use std::time::Duration;
 use super::faults::VipIndicators;
 use super::priority::current_contribution;
 use crate::local::{Context, IndicatorStreak, REPETITION_TIME};
-use crate::model::{Indicator, Verdict, VipSettings};
-use crate::services::CheckResult;
+use crate::model::{CheckResult, Indicator, Verdict, VipSettings};
 use chinthe_election::members::Member;
 
 /// How long a service has to fail on this node and pass on another before that counts, if the other

@@ -12,6 +12,7 @@ use crate::model::{
 };
 use chinthe_election::Rank;
 use chinthe_election::members::MemberWithVipEntry;
+use chinthe_election::quorum::VoteCounting;
 
 /// The holder's decision about its VIP: to keep it, or to hand it over to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use super::candidate::Candidate;
-use super::priority::{Candidacy, PriorityContribution};
 use crate::local::Context;
-use crate::model::{AdminState, Cause, Indicator, LinkState, Reason, Time, Tracked, Verdict};
+use crate::model::{
+    AdminState, Candidacy, Cause, Indicator, LinkState, PriorityContribution, Reason, Time,
+    Tracked, Verdict,
+};
 use crate::services::Service;
 use chinthe_election::guard::record_and_count_recent;
 use chinthe_election::members::MemberWithVipEntry;

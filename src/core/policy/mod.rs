@@ -52,4 +52,3 @@ pub(crate) use self::faults::VipIndicators;
 pub(crate) use self::order::{ActiveActiveRank, why_not_holder};
 pub use self::order::{MoveRefusal, Shortage, SuccessionOrder};
 pub(crate) use self::priority::current_contribution;
-pub use self::priority::{Candidacy, PriorityContribution};

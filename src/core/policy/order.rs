@@ -14,6 +14,7 @@ use crate::model::{
 };
 use chinthe_election::Rank;
 use chinthe_election::members::BLOCKED_INTERVALS;
+use chinthe_election::quorum::VoteCounting;
 
 /// Why a VIP would not be served as well as now if some nodes were switched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::MemberVerdicts;
 use super::endpoint::{CheckRun, Endpoint};
 use crate::model::{
     AddressOverrides, AdminState, AgentAdvice, BackendAddress, BackendId, BackendSettings,
     CheckFailure, MemberId, ResolvedAddress, Time, Verdict, VerdictChange,
 };
-use chinthe_election::members::MemberVerdicts;
 
 /// The state of one backend on this node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -129,27 +129,6 @@ impl Health {
     }
 }
 
-/// The state of a tracked service or of a `[[check]]` on one node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct CheckResult {
-    /// Up if the check succeeds, or the service is healthy.
-    pub verdict: Verdict,
-    /// The number in the check's file, if it reads one.
-    pub number: Option<i16>,
-}
-
-impl From<Option<bool>> for CheckResult {
-    fn from(is_healthy: Option<bool>) -> Self {
-        let verdict = is_healthy.map_or(Verdict::Unknown, |is_up| {
-            if is_up { Verdict::Up } else { Verdict::Down }
-        });
-        Self {
-            verdict,
-            number: None,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

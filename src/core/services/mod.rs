@@ -15,19 +15,19 @@ mod reach;
 mod set;
 mod steadiness;
 mod tally;
+mod views;
 
 pub use self::backend::Backend;
 pub(crate) use self::endpoint::CheckRun;
 pub use self::endpoint::Endpoint;
-pub use self::health::{CheckResult, Health};
+pub use self::health::Health;
 pub use self::input::HealthInput;
 pub use self::observation::{
     BackendObservation, CheckObservation, EndpointObservation, ObservedBackends, ServiceObservation,
 };
-pub use self::pool::{EndpointState, Pool, PoolTarget, Pools};
-pub use self::reach::BackendReach;
 pub(crate) use self::reach::Peers;
 pub use self::set::Services;
+pub use self::views::MemberVerdicts;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -38,7 +38,7 @@ use serde::{Deserialize, Serialize};
 use self::reach::BackendLosses;
 use self::tally::BackendStateTally;
 use crate::model::{
-    AdminState, BackendId, Balance, MemberId, ServiceId, ServiceSettings, Time, Verdict,
+    AdminState, BackendId, Balance, MemberId, Pool, ServiceId, ServiceSettings, Time, Verdict,
     VerdictChange,
 };
 

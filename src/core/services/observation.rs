@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
-use super::{Backend, BackendReach, CheckResult, Endpoint, Peers, Pool, Service, Services};
+use super::{Backend, Endpoint, MemberVerdicts, Peers, Service, Services};
 use crate::model::{
-    AdminState, BackendId, BackendSet, CheckFailure, CheckId, CommandFailure, MemberId, ServiceId,
-    Verdict,
+    AdminState, BackendId, BackendReach, BackendSet, CheckFailure, CheckId, CheckResult,
+    CommandFailure, MemberId, Pool, ServiceId, Verdict,
 };
-use chinthe_election::members::MemberVerdicts;
 
 /// A service on this node at one moment.
 #[derive(Debug, Clone)]

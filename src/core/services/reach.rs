@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use super::{Backend, Service};
-use crate::model::{AdminState, BackendSet, CheckFailure, MemberId, Time, Verdict};
+use crate::model::{AdminState, BackendReach, BackendSet, CheckFailure, MemberId, Time, Verdict};
 use chinthe_election::members::Members;
 
 /// How long all health checks of a backend have to fail on one node, and pass on another, before
@@ -20,18 +20,6 @@ pub(super) const LOSS_TIME: Duration = Duration::from_secs(15);
 
 /// For how many nodes a loss is remembered, before those that are gone are forgotten.
 const MOST_REMEMBERED: usize = 64;
-
-/// How many of a service's backends would get clients on some node, and how many of these one node
-/// has *lost*: their health checks keep failing there while they pass on another node.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct BackendReach {
-    /// The number of the service's backends that would get clients on some node, including the lost
-    /// ones. It may be left at 0 if none is lost.
-    pub total: u32,
-    /// The number of backends whose checks keep failing on the node while they pass on another;
-    /// `total` at most.
-    pub lost: u32,
-}
 
 /// The other running nodes. Their verdicts and advertisements show which backends are down only on
 /// this node.

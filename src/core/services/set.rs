@@ -9,13 +9,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::backend::AdminChange;
-use super::{
-    Backend, BackendReach, CheckResult, CheckRun, Endpoint, Health, Peers, Pool, Pools, Service,
-};
+use super::{Backend, CheckRun, Endpoint, Health, Peers, Service};
 use crate::model::{
-    AddressOverrides, AgentAdvice, BackendId, BackendLoads, BackendSet, CheckFailure, CheckId,
-    CheckSettings, ClientOrders, CommandFailure, EndpointId, MemberId, Overrides, ResolvedAddress,
-    ServiceId, ServiceSettings, Settings, Time, Tracked, Verdict, VerdictChange, VipSettings,
+    AddressOverrides, AgentAdvice, BackendId, BackendLoads, BackendReach, BackendSet, CheckFailure,
+    CheckId, CheckResult, CheckSettings, ClientOrders, CommandFailure, EndpointId, MemberId,
+    Overrides, Pool, Pools, ResolvedAddress, ServiceId, ServiceSettings, Settings, Time, Tracked,
+    Verdict, VerdictChange, VipSettings,
 };
 use crate::output::{Effects, Output};
 

@@ -35,17 +35,16 @@ use self::presence::{AddressPresence, PresenceInputs};
 use self::resets::ConnectionResets;
 use self::ring::{PacketPassingRingView, RingRole};
 use crate::local::{Context, IndicatorSample};
-use crate::model::timing::LONGEST_SLEEP;
+use crate::model::timing::{LONGEST_SLEEP, silence_until_suspect};
 use crate::model::{
-    Cause, HandOverRefusal, Holder, Indicator, LinkState, Mac, MemberId, Message, Resignation,
-    Time, Verdict, VipAdvertisement, VipId, VipSettings, VipState,
+    Candidacy, Cause, HandOverRefusal, Holder, Indicator, LinkState, Mac, MemberId, Message,
+    Resignation, Time, Verdict, VipAdvertisement, VipId, VipSettings, VipState,
 };
 use crate::output::{Claimant, Output};
-use crate::policy::{self, Candidacy, Candidate, Decision, SavedCandidate};
+use crate::policy::{self, Candidate, Decision, SavedCandidate};
 use chinthe_election::guard::{
     ConnectionShares, ConnectionsToReset, InheritedHold, InheritedVip, Ring, VipOrder, VipReport,
 };
-use chinthe_election::members::silence_until_suspect;
 use chinthe_election::quorum::{Quorum, VoteIntent};
 use chinthe_election::{Election, ElectionAction, ElectionSituation, SavedElection};
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use super::{VipInstance, Vips};
 use crate::local::{Context, IndicatorStreak};
 use crate::model::{
-    Cause, Holder, Indicator, LinkState, MemberId, Reason, Time, Verdict, VipAdvertisement, VipId,
-    VipState,
+    Cause, Holder, Indicator, LinkState, MemberId, PriorityContribution, Reason, Time, Verdict,
+    VipAdvertisement, VipId, VipState,
 };
-use crate::policy::{self, PriorityContribution, Shortage, SuccessionOrder};
+use crate::policy::{self, Shortage, SuccessionOrder};
 
 /// A VIP at one moment, as this node sees it.
 #[derive(Debug, Clone)]

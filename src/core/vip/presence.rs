@@ -17,9 +17,8 @@ use super::drain::{DEFAULT_LIMIT, Drain};
 use super::resets::{ConnectionResets, ConnectionsToEnd};
 use crate::local::Context;
 use crate::model::timing::ARP_CONVERGENCE;
-use crate::model::{Cause, MemberId, Time, Tracked, VipSettings, Weight};
+use crate::model::{Cause, MemberId, PriorityContribution, Time, Tracked, VipSettings, Weight};
 use crate::output::Output;
-use crate::policy::PriorityContribution;
 use chinthe_election::guard::ConnectionsToReset;
 
 /// The shortest time for which a node keeps a VIP's addresses after it has reset their connections.

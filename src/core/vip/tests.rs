@@ -3,16 +3,13 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use crate::Input;
-use crate::PeerInput;
-use crate::VipInput;
-use crate::ideal_guard_reply;
 use crate::model::{
     Advertisement, Cause, Incarnation, LastSeen, LinkState, Mac, MemberId, Message, PreemptPolicy,
-    ProbeMethod, Resignation, Settings, Time, VipAdvertisement, VipId, VipSettings, VipState,
+    ProbeMethod, Resignation, Settings, Time, Transfers, VipAdvertisement, VipId, VipSettings,
+    VipState,
 };
 use crate::output::Output;
-use crate::{Core, MemberState, NodeInput, Transfers};
+use crate::{Core, Input, MemberState, NodeInput, PeerInput, VipInput, ideal_guard_reply};
 use chinthe_election::guard::VipOrder;
 
 const VIP: VipId = VipId(1);

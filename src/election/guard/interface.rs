@@ -10,7 +10,7 @@ use super::{GuardedVip, VipReport};
 use super::index::{AddressRange, InterfaceIndex, VipIndex};
 use super::protocol::{ConnectionsToReset, ProbeTarget, Report, SpreadCheckResult, VipOrder};
 use super::reachability::Network;
-use crate::model::{Mac, Resignation, VipId};
+use chinthe_model::{Mac, Resignation, VipId};
 
 /// An input of the guard's state machine: an order of the daemon, a timer, a result from the
 /// kernel, or a packet from the network.

@@ -27,8 +27,8 @@ mod vip;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::model::timing::{GUARD_HEARTBEAT, LEASE_RENEWAL, Timing};
-use crate::model::{Time, VipId};
+use chinthe_model::timing::{GUARD_HEARTBEAT, LEASE_RENEWAL, Timing};
+use chinthe_model::{Time, VipId};
 
 use self::spread_check::{PassedOnPackets, SpreadCheck};
 use self::steps::{NewHold, PlannedStep, RemovalReason};
@@ -503,7 +503,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::model::Mac;
+    use chinthe_model::Mac;
 
     fn vip(id: u64) -> GuardVip {
         GuardVip {
@@ -522,7 +522,7 @@ mod tests {
     #[test]
     fn a_holder_waits_for_the_rules_of_a_new_ring_before_it_announces_the_vip() {
         let now = Time::ZERO;
-        let mut guard = Guard::new(vec![vip(0)], crate::model::timing::SLOWEST, now);
+        let mut guard = Guard::new(vec![vip(0)], chinthe_model::timing::SLOWEST, now);
         let mut actions_after = |orders: &[VipOrder]| -> Vec<GuardAction> {
             let orders = orders.iter().map(|order| (VipId(0), *order));
             guard.handle(GuardEvent::Orders(orders.collect()), now);
@@ -555,7 +555,7 @@ mod tests {
 
     #[test]
     fn the_lifetimes_of_addresses_are_renewed_together_with_every_fifth_order() {
-        let mut guard = Guard::new(vec![vip(0)], crate::model::timing::SLOWEST, Time::ZERO);
+        let mut guard = Guard::new(vec![vip(0)], chinthe_model::timing::SLOWEST, Time::ZERO);
         let renews = |order: &u64| {
             let now = Time::ZERO + Duration::from_millis(30 + 100 * order);
             let hold = VipOrder::Hold {
@@ -575,7 +575,7 @@ mod tests {
     #[test]
     fn a_repeated_release_does_not_extend_a_hidden_address_without_its_rules() {
         let now = Time::ZERO;
-        let mut guard = Guard::new(vec![vip(0)], crate::model::timing::SLOWEST, now);
+        let mut guard = Guard::new(vec![vip(0)], chinthe_model::timing::SLOWEST, now);
         let adds_address = [(); 2].map(|()| {
             let release = (VipId(0), VipOrder::Release { drain: true });
             guard.handle(GuardEvent::Orders(vec![release]), now);
@@ -601,7 +601,7 @@ mod tests {
             GuardEvent::FenceChecked(VipIndex(0), true),
             order(VipOrder::Release { drain: false }),
         ] {
-            let mut guard = Guard::new(vec![vip(0)], crate::model::timing::SLOWEST, Time::ZERO);
+            let mut guard = Guard::new(vec![vip(0)], chinthe_model::timing::SLOWEST, Time::ZERO);
             let mut is_suspended_after = |events: &[GuardEvent], now| {
                 for event in events {
                     guard.handle(event.clone(), now);
@@ -628,7 +628,7 @@ mod tests {
     fn the_replies_are_read_before_the_first_probe_and_long_before_they_can_fill_the_socket() {
         let mut guard = Guard::new(
             (0..500).map(vip).collect(),
-            crate::model::timing::SLOWEST,
+            chinthe_model::timing::SLOWEST,
             Time::ZERO,
         );
         let probes = (0..500).map(|id| (VipId(id), VipOrder::Probe(ProbeTarget::ALL, Time::ZERO)));

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::ring::Ring;
-use crate::model::{ConnectionList, LinkState, Mac, Time, VipId};
+use chinthe_model::{ConnectionList, LinkState, Mac, Time, VipId};
 
 /// The settings of one VIP, as the daemon sends them to the guard process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -21,7 +21,7 @@ use super::GuardAction;
 use super::index::{InterfaceIndex, VipIndex};
 use super::protocol::{GuardVip, Report, VipReport};
 use super::vip::GuardedVip;
-use crate::model::{Mac, Time, VipId};
+use chinthe_model::{Mac, Time, VipId};
 
 /// How long one attempt to reach a neighbour by ARP or ND lasts while no machine has answered and
 /// the result is still open. Otherwise an attempt lasts until the guard's next periodic wake-up.

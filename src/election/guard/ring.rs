@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::Mac;
+use chinthe_model::Mac;
 
 /// With `active = "all"`, the holder hashes new connections into this many buckets, each of which
 /// belongs to a node. The number is prime, and gives each of 64 nodes seven or eight.

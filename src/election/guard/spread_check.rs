@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::protocol::SpreadCheckResult;
-use crate::model::Mac;
+use chinthe_model::Mac;
 
 /// The spread check, which tests whether packets that a peer passes on arrive here, fails after
 /// this many regular attempts in a row in which not all test datagrams came back.

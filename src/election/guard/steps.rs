@@ -18,8 +18,8 @@ use super::interface::GuardAction;
 use super::protocol::{ProbeTarget, Report, VipReport};
 use super::vip::{GuardedVip, Hold};
 use super::{Guard, vips_except};
-use crate::model::timing::{HOLD_RENEWAL, LEASE_RENEWAL};
-use crate::model::{Resignation, Time};
+use chinthe_model::timing::{HOLD_RENEWAL, LEASE_RENEWAL};
+use chinthe_model::{Resignation, Time};
 
 /// When the daemon has died, the guard sends the other nodes resignations from its VIPs. The guard
 /// repeats them after these pauses, in case a datagram is lost.

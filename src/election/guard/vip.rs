@@ -8,8 +8,8 @@ use std::time::Duration;
 use super::protocol::{ConnectionsToReset, GuardVip, InheritedHold, InheritedVip, VipReport};
 use super::ring::Ring;
 use super::spread_check::SpreadCheck;
-use crate::model::timing::FENCE_MARGIN;
-use crate::model::{Mac, Time};
+use chinthe_model::timing::FENCE_MARGIN;
+use chinthe_model::{Mac, Time};
 
 /// How long packets for a VIP can arrive after it has left this node.
 const LATE_PACKETS: Duration = Duration::from_secs(2);
@@ -476,7 +476,7 @@ mod tests {
         let config = GuardVip {
             is_all_active: false,
             local_ports: [].into(),
-            id: crate::model::VipId(1),
+            id: chinthe_model::VipId(1),
             addresses,
             subnets,
             is_owner,

@@ -23,7 +23,6 @@ mod loss;
 mod observation;
 mod roster;
 mod state;
-mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,19 +31,16 @@ use std::time::Duration;
 pub use self::observation::MemberObservation;
 pub use self::roster::{Absence, ConfiguredNode, NodeRecord, Roster};
 pub use self::state::MemberState;
-pub use self::views::MemberVerdicts;
 
 pub use self::loss::PacketLossWindow;
 
 use self::loss::MAX_LOSS;
-use crate::model::{
-    Advertisement, Holder, Incarnation, IndicatorReport, LastSeen, Mac, MemberId, Time, Verdict,
-    VipAdvertisement, VipId, VipState, Voters,
+use chinthe_model::timing::silence_until_suspect;
+use chinthe_model::{
+    Advertisement, Holder, Incarnation, LastSeen, Mac, MemberId, Time, Verdict, VipAdvertisement,
+    VipId, VipState, Voters,
 };
 
-/// A member's failure is suspected after it has been silent for this many halves of its
-/// advertisement interval.
-const SUSPECT_HALF_INTERVALS: u32 = 3;
 /// A member that has been silent for this many intervals is not responsive: elections no longer
 /// wait for it.
 pub const RESPONSIVE_INTERVALS: u32 = 4;
@@ -256,15 +252,11 @@ impl Members {
             confirmed_dead: false,
         };
         member.record_arrival(now);
-        // The loads of backends change all the time and concern no VIP, so the comparison omits them.
-        let loads = std::mem::take(&mut member.advertisement.extension.backend_loads);
         let news = self
             .get_mut(id)
             .map_or(AdvertisementChanges::Member, |before| {
-                before.advertisement.extension.backend_loads.clear();
                 member.changes_since(before)
             });
-        member.advertisement.extension.backend_loads = loads;
         match self.position(id) {
             Ok(index) => self.list[index].1 = member,
             Err(index) => self.list.insert(index, (id, member)),
@@ -930,16 +922,12 @@ impl Member {
     fn changes_since(&self, before: &Self) -> AdvertisementChanges {
         let new = &self.advertisement;
         let old = &before.advertisement;
-        let [new_tests, old_tests] =
-            [new, old].map(|one| one.indicators.iter().map(IndicatorReport::without_ages));
         let has_changed = (self.incarnation, self.address, self.confirmed_dead)
             != (before.incarnation, before.address, before.confirmed_dead)
             || (new.leaving, new.config) != (old.leaving, old.config)
             || new.guard_runs != old.guard_runs
-            || new_tests.ne(old_tests)
-            || (&new.abilities, &new.findings) != (&old.abilities, &old.findings)
+            || new.has_news_for_policy(old)
             || (&new.voters, new.can_vote) != (&old.voters, old.can_vote)
-            || new.extension != old.extension
             || (&new.name, &new.version) != (&old.name, &old.version)
             || !new
                 .vips
@@ -964,10 +952,4 @@ fn without_ages(vip: &VipAdvertisement) -> VipAdvertisement {
         held_for: Duration::ZERO,
         ..*vip
     }
-}
-
-/// How long a member with this advertisement interval may be silent before its failure is
-/// suspected.
-pub fn silence_until_suspect(interval: Duration) -> Duration {
-    interval * SUSPECT_HALF_INTERVALS / 2
 }

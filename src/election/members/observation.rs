@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::{MemberState, Members};
-use crate::model::{Advertisement, MemberId, Time};
+use chinthe_model::{Advertisement, MemberId, Time};
 
 /// Another node at one moment.
 #[derive(Debug, Clone)]

@@ -21,7 +21,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Member, MemberState, Members};
-use crate::model::{ClusterSettings, MemberId, NamedNode, Time};
+use chinthe_model::{ClusterSettings, MemberId, NamedNode, Time};
 
 /// How long the record of a node that doesn't run is kept if the configuration file doesn't name
 /// that node.

@@ -27,13 +27,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::voters::{KnownVoterLists, VoterChangeError};
+pub use self::voters::{KnownVoterLists, VoteCounting, VoterChangeError};
 
 use self::voters::OwnVoterLists;
 use self::votes::{AddressVotes, Vote};
 use crate::members::Members;
-use crate::model::timing::{Timing, vote_validity_for_holder};
-use crate::model::{
+use chinthe_model::timing::{Timing, vote_validity_for_holder};
+use chinthe_model::{
     Grant, Incarnation, MemberId, RequestedAddress, Time, VipId, VoteRequest, Voters,
 };
 

@@ -10,21 +10,44 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{MemberId, Time, Voters};
+use chinthe_model::{MemberId, Time, Voters};
 
-impl Voters {
+/// The counting of votes for a list of voters.
+pub trait VoteCounting {
     /// Whether two lists of voters differ by one node at most. Only then do their nodes vote for
     /// each other (R19 of `PROTOCOL.md`).
-    pub fn differs_by_at_most_one_node(&self, other: &Self) -> bool {
+    fn differs_by_at_most_one_node(&self, other: &Self) -> bool;
+
+    /// Whether a `candidate` with this list of voters would get a majority if all `nodes` voted for
+    /// it. Each comes with its own list, which decides whether its vote counts (R19 and R20 of
+    /// `PROTOCOL.md`).
+    fn would_elect<'a>(
+        &self,
+        candidate: MemberId,
+        nodes: impl Iterator<Item = (MemberId, &'a Voters)>,
+    ) -> bool;
+
+    /// How many of `nodes` have a vote that counts for a candidate with this list of voters. Each
+    /// node comes with its own list. Its vote counts if it is in this list, the two lists differ by
+    /// one node at most, and a differing list has a majority among `nodes`, too.
+    fn count_votes<'a>(&self, nodes: impl Iterator<Item = (MemberId, &'a Voters)>) -> usize;
+
+    /// Whether `nodes` are more than half of this list.
+    fn is_majority(&self, nodes: impl Iterator<Item = MemberId>) -> bool;
+
+    /// Until when a majority of this list's voters has a valid vote, given when each node's vote
+    /// expires.
+    fn majority_until(&self, ends: impl Iterator<Item = (MemberId, Time)>) -> Time;
+}
+
+impl VoteCounting for Voters {
+    fn differs_by_at_most_one_node(&self, other: &Self) -> bool {
         let count_missing =
             |from: &Self, of: &Self| of.ids().iter().filter(|id| !from.contains(**id)).count();
         self == other || count_missing(self, other) + count_missing(other, self) <= 1
     }
 
-    /// Whether a `candidate` with this list of voters would get a majority if all `nodes` voted for
-    /// it. Each comes with its own list, which decides whether its vote counts (R19 and R20 of
-    /// `PROTOCOL.md`).
-    pub fn would_elect<'a>(
+    fn would_elect<'a>(
         &self,
         candidate: MemberId,
         nodes: impl Iterator<Item = (MemberId, &'a Self)>,
@@ -32,13 +55,7 @@ impl Voters {
         self.count_votes(nodes.filter(|(_, list)| list.contains(candidate))) >= self.majority_size()
     }
 
-    /// How many of `nodes` have a vote that counts for a candidate with this list of voters. Each
-    /// node comes with its own list. Its vote counts if it is in this list, the two lists differ by
-    /// one node at most, and a differing list has a majority among `nodes`, too.
-    pub(super) fn count_votes<'a>(
-        &self,
-        nodes: impl Iterator<Item = (MemberId, &'a Self)>,
-    ) -> usize {
+    fn count_votes<'a>(&self, nodes: impl Iterator<Item = (MemberId, &'a Self)>) -> usize {
         let votes: Vec<_> = nodes
             .filter(|(_, list)| self.differs_by_at_most_one_node(list))
             .collect();
@@ -53,9 +70,7 @@ impl Voters {
         nodes.filter(|id| self.contains(*id)).count() >= self.majority_size()
     }
 
-    /// Until when a majority of this list's voters has a valid vote, given when each node's vote
-    /// expires.
-    pub(super) fn majority_until(&self, ends: impl Iterator<Item = (MemberId, Time)>) -> Time {
+    fn majority_until(&self, ends: impl Iterator<Item = (MemberId, Time)>) -> Time {
         let of_voters = ends.filter(|(id, _)| self.contains(*id));
         let mut ends: Vec<Time> = of_voters.map(|(_, until)| until).collect();
         ends.sort_unstable_by(|a, b| b.cmp(a));

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::VoteCounting;
 use super::VoteIntent;
-use crate::model::{Incarnation, MemberId, Time, VipId, Voters};
+use chinthe_model::{Incarnation, MemberId, Time, VipId, Voters};
 
 /// The votes for one address: this node's promise as a voter, and its request and grants as a
 /// candidate.

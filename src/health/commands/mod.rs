@@ -23,7 +23,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
 use self::output::Output;
-use chinthe_core::{CommandFailure, LastLines};
+use chinthe_model::{CommandFailure, LastLines};
 
 /// The time from `SIGTERM` to `SIGKILL` for a command that exceeds its timeout.
 const GRACE: Duration = Duration::from_secs(2);

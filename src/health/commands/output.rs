@@ -7,7 +7,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use chinthe_core::LastLines;
+use chinthe_model::LastLines;
 
 /// The capacity of a pipe in bytes.
 const PIPE_SIZE: usize = 64 * 1024;

@@ -9,7 +9,7 @@ use crate::transport::connection;
 use crate::transport::conversation::Conversation;
 use crate::transport::stream::until;
 use chinthe_config::AgentCheck;
-use chinthe_core::{AgentAdvice, BackendId, CheckFailure};
+use chinthe_model::{AgentAdvice, BackendId, CheckFailure};
 
 /// The state according to an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]

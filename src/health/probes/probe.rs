@@ -11,7 +11,7 @@ use crate::transport::connection::{self, Session};
 use crate::transport::stream::until;
 use crate::transport::{datagrams, http};
 use chinthe_config::{HealthCheck, HealthCheckKind, HttpCheck, Protocol};
-use chinthe_core::CheckFailure;
+use chinthe_model::CheckFailure;
 
 /// A check, and the server that it asks.
 pub(crate) struct Probe<'c> {

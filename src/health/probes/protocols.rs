@@ -14,7 +14,7 @@ use crate::transport::conversation::Conversation;
 use crate::transport::failure::wrong_answer;
 use crate::transport::http;
 use chinthe_config::{Expected, HealthCheck, MysqlLogin, Pattern, Protocol, Step};
-use chinthe_core::CheckFailure;
+use chinthe_model::CheckFailure;
 
 type Outcome = Result<(), CheckFailure>;
 

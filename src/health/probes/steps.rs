@@ -8,7 +8,7 @@ use crate::transport::conversation::{self, Conversation};
 use crate::transport::failure::{without_sent_arguments, wrong_answer};
 use crate::transport::http::{self, Answer};
 use chinthe_config::{Expect, Expected, Pattern, Step};
-use chinthe_core::CheckFailure;
+use chinthe_model::CheckFailure;
 
 /// The ways to pass a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

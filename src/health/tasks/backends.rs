@@ -21,7 +21,7 @@ use crate::probes::probe::Probe;
 use crate::probes::steps::Passed;
 use crate::transport::failure::of_io_error;
 use chinthe_config::{Endpoint, Family, HealthCheck, HealthCheckKind, Service};
-use chinthe_core::{AgentAdvice, BackendId, CheckFailure, CommandFailure};
+use chinthe_model::{AgentAdvice, BackendId, CheckFailure, CommandFailure};
 
 /// Checks begin in groups. The thread wakes once for a group, and has few sockets open at a time.
 pub(crate) const GROUP_SIZE: usize = 100;

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::transport::datagrams;
-use chinthe_core::CheckFailure;
+use chinthe_model::CheckFailure;
 
 /// So many empty datagrams, each with this time for a refusal, span two reports of the host.
 const PROBES: usize = 11;

@@ -20,7 +20,7 @@ use self::names::LookupResult;
 use self::notify::{NotifyFailure, StateChange};
 use self::path_checks::PathOutcome;
 use crate::probes::agent::AgentReport;
-use chinthe_core::{CheckId, CommandFailure};
+use chinthe_model::{CheckId, CommandFailure};
 
 /// The result of one check or lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use super::lookups::{Lookups, Query, Subscriptions};
 use super::name_servers::ServiceRecord;
 use super::{HealthReport, Reporter, Task};
 use chinthe_config::{Endpoint, Family};
-use chinthe_core::{BackendId, ResolvedAddress};
+use chinthe_model::{BackendId, ResolvedAddress};
 
 /// A backend uses no more addresses than this.
 const MAX_ADDRESSES: usize = 64;

@@ -15,8 +15,8 @@ use tokio::time::timeout;
 use super::{HealthReport, Reporter};
 use crate::commands;
 use chinthe_config::{Vip, duration_text};
-use chinthe_core::notify::OUTDATED_TIME;
-use chinthe_core::{Cause, CommandFailure, Transition, VipState};
+use chinthe_model::timing::OUTDATED_NOTIFY_TIME;
+use chinthe_model::{Cause, CommandFailure, Transition, VipState};
 
 /// How long a stopping daemon waits for the commands.
 const STOP_TIME: Duration = Duration::from_secs(5);
@@ -183,7 +183,7 @@ async fn run_until_idle(mut changes: watch::Receiver<Arc<StateChange>>, report: 
         let mut commands = pin!(change.run_commands());
         let failure = tokio::select! {
             failure = &mut commands => failure,
-            _ = next.changed() => timeout(OUTDATED_TIME, commands).await.unwrap_or_else(|_| {
+            _ = next.changed() => timeout(OUTDATED_NOTIFY_TIME, commands).await.unwrap_or_else(|_| {
                 Some(NotifyFailure { commands: change.commands, reason: "killed, because the state has changed again".to_owned() })
             }),
         };

@@ -19,7 +19,7 @@ use super::{HealthReport, Reporter, Task};
 use crate::transport::failure::of_io_error;
 use crate::transport::{connection, datagrams};
 use chinthe_config::Transport;
-use chinthe_core::CheckFailure;
+use chinthe_model::CheckFailure;
 use chinthe_wire::path_check;
 
 /// A path fails after this many failed attempts in a row. At a packet loss of 20 % that happens in

@@ -20,7 +20,7 @@ use crate::commands;
 use crate::probes::agent::{self, Agent};
 use crate::probes::probe::Probe;
 use chinthe_config::{Check, CheckKind, HealthCheck, Text};
-use chinthe_core::{CheckFailure, CommandFailure};
+use chinthe_model::{CheckFailure, CommandFailure};
 
 /// A tracked file is empty, or has other text than a number.
 #[derive(Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use super::failure::of_io_error;
 use super::stream::{Stream, until};
 use super::{http, tls};
 use chinthe_config::{HealthCheck, ProxyHeader};
-use chinthe_core::CheckFailure;
+use chinthe_model::CheckFailure;
 use chinthe_wire::proxy_header;
 
 /// Connects with SYN, SYN-ACK and RST.

@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::failure::{of_io_error, wrong_answer};
 use super::stream::{Stream, close_later, until};
-use chinthe_core::CheckFailure;
+use chinthe_model::CheckFailure;
 
 /// The longest part of an answer that is compared, in bytes. The same as haproxy's buffer.
 pub(crate) const LONGEST_ANSWER: usize = 16 * 1024;

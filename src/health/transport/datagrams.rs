@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::failure::{of_io_error, without_sent_arguments, wrong_answer};
 use chinthe_config::{Expect, Expected, Step};
-use chinthe_core::CheckFailure;
+use chinthe_model::CheckFailure;
 use chinthe_wire::{any_address, path_check};
 
 /// The longest part of an answer that is compared, in bytes.

@@ -6,7 +6,7 @@ use rustix::io::Errno;
 use rustls::{AlertDescription, CertificateError};
 
 use chinthe_config::Step;
-use chinthe_core::CheckFailure;
+use chinthe_model::CheckFailure;
 
 /// Characters of a TLS error that are shown.
 const TLS_ERROR_LENGTH: usize = 200;

@@ -18,7 +18,7 @@ use super::failure::of_io_error;
 use super::stream::Stream;
 use super::verification::{AnyCertificate, TrustedCertificate};
 use chinthe_config::{ClientCertificate, Config, Failure, LARGEST_PEM_FILE, Text, TlsOptions};
-use chinthe_core::CheckFailure;
+use chinthe_model::CheckFailure;
 
 /// Reads the client certificates and the certificate authorities of all checks into `config`. Fails
 /// if a file is unreadable, or has no usable certificate or key.

@@ -703,7 +703,7 @@ fn frontend_addresses(service: &Service, config: &Config) -> BTreeSet<SocketAddr
     config
         .vip_addresses()
         .into_iter()
-        .flat_map(|vip| chinthe_core::path_checks::listening_addresses_at(vip, &service.listen))
+        .flat_map(|vip| chinthe_core::listening_addresses_at(vip, &service.listen))
         .collect()
 }
 

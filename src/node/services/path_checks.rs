@@ -13,12 +13,13 @@ use super::ports::{ListenerLoadSample, PortLoadWatch};
 use crate::setup::Node;
 use crate::setup::settings::path_check_settings;
 use chinthe_config::{self as config, Active, Announce, Config};
-use chinthe_core::PathInput;
 use chinthe_core::path_checks::{
     ClientActivity, Host, PathCheckOutcome, PathCheckResults, PathToCheck, PlannedPathCheck,
-    Source, Way, listening_addresses_at, port_id_at_node,
+    Source, Way, port_id_at_node,
 };
-use chinthe_core::{Holders, Input, ListenerState, PortId, ServiceId, Time, Vips};
+use chinthe_core::{
+    Holders, Input, ListenerState, PathInput, PortId, ServiceId, Time, Vips, listening_addresses_at,
+};
 use chinthe_health::{PathCheck, PathOutcome, PathSource};
 use chinthe_privileged::forwarding::read_conntrack_sysctl;
 use chinthe_privileged::guard::Order;

@@ -17,7 +17,7 @@ use crate::netlink::octets;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_config::interfaces::{self, Interface};
 use chinthe_config::{Announce, Config, Service};
-use chinthe_core::path_checks::listening_addresses_at;
+use chinthe_model::listening_addresses_at;
 
 /// Whether a firewall lets clients through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use crate::launcher::scope::{Scope, ScopeEntry};
 use crate::netlink::rule::FIRST_SOURCE_PORT;
 use chinthe_config::identity::{Host, ThisHost};
-use chinthe_core::timing::SLOWEST;
+use chinthe_model::timing::SLOWEST;
 
 use super::protocol::{Connection, DesiredState};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::netlink::forward_rules::DroppingChain;
-use chinthe_core::Transfers;
+use chinthe_model::Transfers;
 
 /// The state that the daemon orders from the forwarder process: the services that the kernel
 /// forwards, the VIPs that this node holds, and the peers for replication.

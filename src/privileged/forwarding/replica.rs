@@ -19,7 +19,7 @@ use super::protocol::{
     BackendConnectionCount, Connection, ConnectionChange, ConnectionKey, ReplicationMessage,
 };
 use super::stream::{ReplicationReceiver, ReplicationSender};
-use chinthe_core::Transfers;
+use chinthe_model::Transfers;
 
 /// How long after a takeover the new holder sends a bulk sync. The last changes of the failed
 /// holder may have reached only some nodes, and after this time none of them is on its way any

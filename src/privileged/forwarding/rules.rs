@@ -11,7 +11,7 @@ use crate::netlink::keeper::{NftTableKeeper, TableGroup};
 use crate::netlink::nf_tables::{
     NftBatch, TableName, parse_element_keys, set_element, set_elements_dump_request,
 };
-use chinthe_core::guard::OptionalKernelFeature;
+use chinthe_election::guard::OptionalKernelFeature;
 
 use super::protocol::{ConnectionKey, DesiredState, ForwardingObstacle};
 use super::settings::missing_forwarding_sysctl;

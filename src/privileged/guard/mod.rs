@@ -2,7 +2,7 @@
 //!
 //! The daemon decides which VIPs this node holds, and does everything else without privileges. The
 //! guard uses `CAP_NET_ADMIN` (addresses, fence, resets) and `CAP_NET_RAW` (ARP, ND and ICMP
-//! probes, announcements). Its decisions are in [`chinthe_core::guard`].
+//! probes, announcements). Its decisions are in [`chinthe_election::guard`].
 //!
 //! ```text
 //!   daemon ── orders: Hold, Release, Announce, Probe, … ──> guard ── netlink ──────> kernel: addresses, fence
@@ -73,7 +73,7 @@ use rustix::thread::CapabilitySet;
 use crate::clock;
 use crate::launcher::channel::{Channel, Received};
 use crate::launcher::{Launcher, Role, run_confined_helper_process};
-use chinthe_core::guard::Report;
+use chinthe_election::guard::Report;
 
 pub use crate::netlink::SpareTableOwner;
 

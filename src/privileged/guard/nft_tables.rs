@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use crate::guard::reporter::Reporter;
 use crate::netlink::keeper::{NftTableKeeper, TableGroup};
 use crate::netlink::nf_tables::{Family, NftBatch, TableName};
-use chinthe_core::guard::OptionalKernelFeature;
+use chinthe_election::guard::OptionalKernelFeature;
 
 /// The guard's features that have one nftables table each: the feature, the table's family, the
 /// suffix of its name, and what an error message calls its rules.

@@ -11,8 +11,8 @@ use crate::guard::interfaces::Interfaces;
 use crate::guard::kernel::InterfaceEvent;
 use crate::guard::nft_tables::GuardNftTables;
 use crate::guard::reporter::Reporter;
-use chinthe_core::Time;
-use chinthe_core::guard::Guard;
+use chinthe_election::guard::Guard;
+use chinthe_model::Time;
 
 /// One job of the guard process, with the state that it needs. No part calls another one.
 #[async_trait(?Send)]
@@ -23,7 +23,7 @@ pub(crate) trait Part {
     }
 
     /// When the next round has to begin at the latest. Work that can wait for
-    /// [`LEASE_RENEWAL`](chinthe_core::timing::LEASE_RENEWAL) needs no deadline.
+    /// [`LEASE_RENEWAL`](chinthe_model::timing::LEASE_RENEWAL) needs no deadline.
     fn deadline(&self, _shared: &Shared) -> Option<Time> {
         None
     }

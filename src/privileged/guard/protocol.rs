@@ -1,4 +1,4 @@
-//! The orders of the daemon. The guard answers with [`Report`](chinthe_core::guard::Report)s.
+//! The orders of the daemon. The guard answers with [`Report`](chinthe_election::guard::Report)s.
 //!
 //! Both processes run the same program, so the format has no versions. Orders are carried out one
 //! after the other.
@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::launcher::scope::{Scope, ScopeEntry};
 use chinthe_config::{Route, ServedPorts, SharedPort, TUNNEL};
-use chinthe_core::guard::{ConnectionShares, GuardVip, VipOrder};
-use chinthe_core::timing::{SLOWEST, Timing};
-use chinthe_core::{ConnectionList, Mac, VipId};
+use chinthe_election::guard::{ConnectionShares, GuardVip, VipOrder};
+use chinthe_model::timing::{SLOWEST, Timing};
+use chinthe_model::{ConnectionList, Mac, VipId};
 use chinthe_wire::seal::Sealer;
 
 /// The configuration of a guard, which the daemon sends as its first order.
@@ -141,8 +141,8 @@ mod tests {
     use super::*;
     use crate::launcher::channel::Channel;
     use chinthe_config as config;
-    use chinthe_core::guard::{InheritedHold, InheritedVip, Ring};
-    use chinthe_core::{Incarnation, MemberId, Time};
+    use chinthe_election::guard::{InheritedHold, InheritedVip, Ring};
+    use chinthe_model::{Incarnation, MemberId, Time};
     use chinthe_wire::seal::{self, Keyring};
 
     #[test]
@@ -207,7 +207,7 @@ mod tests {
             ],
             address,
             instance: 1,
-            timing: chinthe_core::timing::SLOWEST,
+            timing: chinthe_model::timing::SLOWEST,
             sealer: keyring.sealer(seal::Channel::Guard, MemberId(1), Incarnation::default()),
         };
         let (daemon, _guard) = Channel::pair().expect("a socket pair");

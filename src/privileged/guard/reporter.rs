@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use crate::guard::kernel::ErrorsByAddress;
 use crate::launcher::channel::Channel;
-use chinthe_core::guard::{OptionalKernelFeature, Report};
-use chinthe_core::timing::GUARD_HEARTBEAT;
+use chinthe_election::guard::{OptionalKernelFeature, Report};
+use chinthe_model::timing::GUARD_HEARTBEAT;
 
 /// A request that the kernel has refused.
 pub(crate) struct KernelError {

@@ -18,7 +18,7 @@ use super::nf_tables::{
 use super::renewal::NftSetRenewer;
 use super::requests::{NetlinkRequestThread, PendingReply};
 use super::{Reply, adopt_netfilter_socket, request};
-use chinthe_core::guard::OptionalKernelFeature;
+use chinthe_election::guard::OptionalKernelFeature;
 
 /// A group of nftables tables that are written together: the main tables of one feature, or their
 /// [spare tables](TableName::spare_table_name), which survive `nft flush ruleset`.

@@ -28,8 +28,8 @@ use super::nf_tables::{
 use super::rule::{Header, Meta, NftRule, padded_interface_name};
 use super::uapi::NFTA_HOOK_DEV;
 use super::{IpVersion, octets, request};
-use chinthe_core::Mac;
-use chinthe_core::timing::RULE_RENEWAL_TOLERANCE;
+use chinthe_model::Mac;
+use chinthe_model::timing::RULE_RENEWAL_TOLERANCE;
 use chinthe_wire::renewal;
 
 /// The index of the loopback interface in every network namespace.

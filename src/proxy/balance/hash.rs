@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use chinthe_core::PoolTarget;
+use chinthe_model::PoolTarget;
 use chinthe_wire::to_ipv6;
 
 /// How well a client and a target fit (rendezvous hashing). The client gets the target with the

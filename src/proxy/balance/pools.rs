@@ -13,7 +13,7 @@ use crate::model::clock::now;
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
 use crate::model::unanswered::SharedUnansweredStreak;
-use chinthe_core::{BackendId, Balance, EndpointId, EndpointState, Pool, PoolTarget, Time};
+use chinthe_model::{BackendId, Balance, EndpointId, EndpointState, Pool, PoolTarget, Time};
 
 /// The addresses of a pool in the order in which they get connections in turn. After the last one,
 /// the first one follows.
@@ -42,7 +42,7 @@ fn is_tried(target: &PoolTarget, tried: &[EndpointId]) -> bool {
     tried.contains(&target.endpoint())
 }
 
-/// The [`Pools`](chinthe_core::Pools) as all workers share them, ordered by [`ServiceIndex`]. Only the numbers of open
+/// The [`Pools`](chinthe_model::Pools) as all workers share them, ordered by [`ServiceIndex`]. Only the numbers of open
 /// connections change.
 #[derive(Debug, Default)]
 pub(crate) struct PoolTable {

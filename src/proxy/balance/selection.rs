@@ -6,7 +6,7 @@ use super::pools::{Criteria, Demand, PoolTable};
 use crate::limits::load::BackendPermit;
 use crate::model::plan::ServiceIndex;
 use crate::model::report::Rejection;
-use chinthe_core::{EndpointId, PoolTarget};
+use chinthe_model::{EndpointId, PoolTarget};
 
 /// A sticky client gets the next target after this many connects without an answer. `HAProxy`'s default
 /// `retries` with `option redispatch` gives the same number.
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
     use crate::balance::pools::BalancedPool;
     use crate::limits::load::TargetLoad;
-    use chinthe_core::{BackendId, Balance, Pool, Time};
+    use chinthe_model::{BackendId, Balance, Pool, Time};
 
     const SERVICE: ServiceIndex = ServiceIndex::at(0);
 

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use chinthe_core::{ServiceId, Time};
+use chinthe_model::{ServiceId, Time};
 
 const WINDOW: Duration = Duration::from_secs(60);
 /// The time of one table.

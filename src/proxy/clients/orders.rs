@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use crate::model::record::CloseReason;
 use chinthe_config::IpNet;
-use chinthe_core::{BackendId, CLOSING_STEPS, ClientOrders, ServiceId, splitmix64};
+use chinthe_model::{BackendId, CLOSING_STEPS, ClientOrders, ServiceId, splitmix64};
 
 /// The orders that all workers share.
 #[derive(Debug, Default)]
@@ -104,7 +104,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use chinthe_core::{Block, MemberId, OverrideStamp};
+    use chinthe_model::{Block, MemberId, OverrideStamp};
 
     fn address((is_v6, bits): (bool, u8)) -> IpAddr {
         if is_v6 {

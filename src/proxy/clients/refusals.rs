@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::model::report::{Rejection, ReportLimiter};
 use crate::model::source::Source;
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 const MAX_ADDRESSES: usize = 256;
 /// One host can use any address of its IPv6 network, and must not displace the other clients.

@@ -28,7 +28,7 @@ use crate::limits::load::{BackendPermit, Load};
 use crate::limits::queue::Queue;
 use crate::model::plan::ServiceIndex;
 use crate::model::ticket::{Places, Ticket};
-use chinthe_core::{PoolTarget, Time};
+use chinthe_model::{PoolTarget, Time};
 
 /// The limits of the node, which all workers share.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
 use crate::model::report::{ProxyReport, Rejection};
 use crate::model::source::{Source, SourceLimits};
-use chinthe_core::EndpointId;
+use chinthe_model::EndpointId;
 
 impl WorkerContext {
     /// Decides whether a new client is served, and counts it as new and for the limits per source.

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
 
 use chinthe_config::Transport;
-use chinthe_core::ServiceId;
+use chinthe_model::ServiceId;
 
 /// The most addresses between two reads. A local client can choose any address of 127.0.0.0/8.
 const MAX_ADDRESSES: usize = 4096;

@@ -36,7 +36,7 @@ use crate::ports::SourcePorts;
 use crate::socket::connect::ConnectTime;
 use crate::socket::flow::TransferBuffers;
 use chinthe_config::{self as config, Timeouts};
-use chinthe_core::{BackendId, EndpointId, PoolTarget, ServiceId, Time};
+use chinthe_model::{BackendId, EndpointId, PoolTarget, ServiceId, Time};
 
 pub(crate) struct WorkerContext {
     pub(crate) registry: Registry,

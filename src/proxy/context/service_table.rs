@@ -20,7 +20,7 @@ use crate::model::clock::now;
 use crate::model::plan::{MovedService, Plan, ServiceIndex, ServicePlan};
 use crate::model::routes::Routes;
 use crate::model::unanswered::UnansweredStreak;
-use chinthe_core::{
+use chinthe_model::{
     BackendId, BackendLoads, BackendShares, EndpointId, Pool, Pools, ServiceId, Time,
 };
 

@@ -13,7 +13,7 @@ use crate::model::record::Bytes;
 use crate::model::report::{ConnectFailure, Rejection};
 use crate::model::unanswered::UnansweredStreak;
 use chinthe_config::{Forward, Service, Transport};
-use chinthe_core::{BackendId, EndpointId, ServiceId};
+use chinthe_model::{BackendId, EndpointId, ServiceId};
 
 /// All counters since the start of the process, summed over the workers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

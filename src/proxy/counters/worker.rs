@@ -15,7 +15,7 @@ use crate::limits::load::TargetLoad;
 use crate::model::ending::Ending;
 use crate::model::plan::{ServiceIndex, ServicePlan};
 use crate::model::report::{ConnectFailure, Rejection};
-use chinthe_core::{BackendId, EndpointId, ServiceId};
+use chinthe_model::{BackendId, EndpointId, ServiceId};
 
 /// One worker's counters. A new plan gets a new set that shares the counters of all services and
 /// backends that stay.

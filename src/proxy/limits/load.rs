@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 use crate::model::unanswered::SharedUnansweredStreak;
-use chinthe_core::{BackendShare, PoolTarget};
+use chinthe_model::{BackendShare, PoolTarget};
 
 /// A number of connections over all workers, such as those of one service.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::load::Load;
 use crate::model::ticket::Ticket;
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 /// The clients that wait for a place, grouped by their demand `D`: the places that they can use.
 /// A client whose demand can't be met delays no client with another demand.
@@ -100,7 +100,7 @@ impl<D: Ord> Queue<D> {
 }
 
 /// The arrival of the first client that has got no place, since the last one that got a place.
-/// See [`BackendLoad::longest_wait`](chinthe_core::BackendLoad::longest_wait).
+/// See [`BackendLoad::longest_wait`](chinthe_model::BackendLoad::longest_wait).
 #[derive(Debug)]
 pub(crate) struct FirstUnplaced(AtomicU64);
 

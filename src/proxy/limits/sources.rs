@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::model::source::{Source, SourceLimits};
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 /// The connections of one service by source, over all workers.
 ///

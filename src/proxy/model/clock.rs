@@ -1,6 +1,6 @@
 //! The monotonic clock.
 
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 /// The time of the monotonic clock. Not with `rustix`, because its way to read the clock crashes
 /// under valgrind, which counts the proxy's instructions.

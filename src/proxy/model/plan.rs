@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::record::LoggedService;
 use super::source::SourceLimits;
 use chinthe_config::{Config, ConnectionLog, IpNet, NameRoutes, Service, Timeouts};
-use chinthe_core::{BackendId, ServiceId};
+use chinthe_model::{BackendId, ServiceId};
 
 /// The services to proxy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -83,7 +83,7 @@ impl Plan {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct MovedService {
     pub(crate) id: ServiceId,
-    /// See [`Pool::closes_lost`](chinthe_core::Pool::closes_lost).
+    /// See [`Pool::closes_lost`](chinthe_model::Pool::closes_lost).
     pub(crate) closes_lost: bool,
     keep_port: bool,
     keepalive: Option<Duration>,

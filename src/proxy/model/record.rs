@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::report::Rejection;
 use chinthe_config::{ConnectionLog, Service, Transport};
-use chinthe_core::{BackendId, ServiceId};
+use chinthe_model::{BackendId, ServiceId};
 
 /// What the connection log needs of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

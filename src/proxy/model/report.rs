@@ -6,7 +6,7 @@ use std::time::Duration;
 use strum::{IntoStaticStr, VariantArray};
 
 use super::source::Source;
-use chinthe_core::{BackendId, ServiceId, Time};
+use chinthe_model::{BackendId, ServiceId, Time};
 
 /// Events that the driver needs immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum ProxyReport {
         /// The address of the backend that is slow.
         address: SocketAddr,
     },
-    /// A connect to an address of [`Pool::avoided`](chinthe_core::Pool::avoided) has succeeded.
+    /// A connect to an address of [`Pool::avoided`](chinthe_model::Pool::avoided) has succeeded.
     ConnectSucceeded {
         /// The backend.
         backend: BackendId,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::plan::ServiceIndex;
 use chinthe_config::{NameRoutes, name_keys_for};
-use chinthe_core::ServiceId;
+use chinthe_model::ServiceId;
 
 /// [`NameRoutes`] for the workers. A client keeps those of its arrival.
 #[derive(Debug, Default)]

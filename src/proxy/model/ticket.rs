@@ -1,7 +1,7 @@
 //! The position of a client in a queue.
 
 use super::plan::ServiceIndex;
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 /// One waiting client. Tickets are ordered by arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 /// TCP connections in a row that have sent a server something, and have got no byte from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

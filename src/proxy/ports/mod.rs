@@ -23,7 +23,7 @@ use self::range::{PortRange, PortSet};
 use crate::model::clock::now;
 use crate::model::report::ConnectFailure;
 use crate::socket::connect::{self, StartError};
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 /// For each backend, the kernel chooses this fraction of the range per minute, and as many at once:
 /// 1,764 ports by default. A new daemon counts from zero, so this leaves room for several upgrades.

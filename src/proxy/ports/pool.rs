@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use super::range::PortSet;
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 /// A port is not used again within this time. The backend tells the new connection from the old one
 /// by its TCP timestamps, whose clock may tick only once per second (RFC 7323, section 5.4).

@@ -3,7 +3,7 @@
 use crate::limits::load::BackendPermit;
 use crate::ports::Lease;
 use crate::socket::side::Side;
-use chinthe_core::{PoolTarget, Time};
+use chinthe_model::{PoolTarget, Time};
 
 /// A connect that the backend has not answered yet.
 #[derive(Debug)]

@@ -32,7 +32,7 @@ use crate::socket::side::Side;
 use crate::socket::token::EventSource;
 use crate::socket::{connect, side};
 use chinthe_config::Transport;
-use chinthe_core::{BackendId, PoolTarget, Time};
+use chinthe_model::{BackendId, PoolTarget, Time};
 use chinthe_wire::proxy_header::{self, Header};
 
 /// A client's connection and, once there is one, the connection to its backend.

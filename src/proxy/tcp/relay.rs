@@ -17,7 +17,7 @@ use crate::socket::attachments::{Incoming, Outgoing};
 use crate::socket::flow::{Flow, MovedFlow, Progress};
 use crate::socket::side::{MovedSide, Side};
 use chinthe_config::Timeouts;
-use chinthe_core::{EndpointId, Time};
+use chinthe_model::{EndpointId, Time};
 
 /// The shortest time between two checks whether a client has acknowledged its last bytes. epoll has
 /// no event for that.

@@ -12,7 +12,7 @@ use super::harness::{
 use super::source_limits::{FIRST, SECOND, connect, is_served, try_connect};
 use crate::{CloseReason, Rejection};
 use chinthe_config::{IpNet, Timeouts, Transport};
-use chinthe_core::{BackendId, Block, CLOSING_STEPS, ClientOrders, MemberId, OverrideStamp};
+use chinthe_model::{BackendId, Block, CLOSING_STEPS, ClientOrders, MemberId, OverrideStamp};
 use chinthe_wire::path_check;
 
 fn network(host: Ipv4Addr) -> IpNet {

@@ -10,7 +10,7 @@ use super::harness::{
 };
 use crate::{ConnectFailure, Pool, ProxyReport, Rejection};
 use chinthe_config::{Balance, Timeouts};
-use chinthe_core::BackendId;
+use chinthe_model::BackendId;
 
 fn with_connect_timeout(connect: Duration) -> Setup {
     Setup {

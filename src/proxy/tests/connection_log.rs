@@ -10,7 +10,7 @@ use super::harness::{
 };
 use crate::{CloseReason, ConnectionRecord, Pool, Rejection};
 use chinthe_config::Timeouts;
-use chinthe_core::BackendId;
+use chinthe_model::BackendId;
 
 const SHORT: Duration = Duration::from_millis(150);
 

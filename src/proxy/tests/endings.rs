@@ -15,7 +15,7 @@ use super::harness::{
 };
 use crate::{Bytes, Ending, Pool, Rejection};
 use chinthe_config::Timeouts;
-use chinthe_core::{BackendId, EndpointId, EndpointState};
+use chinthe_model::{BackendId, EndpointId, EndpointState};
 
 const SHORT: Duration = Duration::from_millis(150);
 

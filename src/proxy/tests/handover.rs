@@ -23,7 +23,7 @@ use crate::{
     receive_connections, send_connections,
 };
 use chinthe_config::{self as config, Timeouts};
-use chinthe_core::{BackendId, EndpointState, ServiceId};
+use chinthe_model::{BackendId, EndpointState, ServiceId};
 
 const PATIENT: Timeouts = Timeouts {
     queue: LONG,

@@ -17,7 +17,7 @@ use crate::{
     Proxy, ProxyReport, ServiceCounters, ServicePlan, SourceLimits, listen, listen_udp,
 };
 use chinthe_config::{self as config, IpNet, Timeouts};
-use chinthe_core::{BackendId, ServiceId};
+use chinthe_model::{BackendId, ServiceId};
 
 /// Longer than any step of a test that passes.
 pub(super) const LONG: Duration = Duration::from_secs(20);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use socket2::{SockFilter, SockRef};
 
 use super::harness::{Backend, LONG, Service, Setup, exchange_byte, read_error, reset, wait_until};
-use chinthe_core::BackendId;
+use chinthe_model::BackendId;
 
 /// Lets the kernel drop all packets that arrive for `stream`.
 fn silence(stream: &TcpStream) {

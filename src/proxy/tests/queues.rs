@@ -10,7 +10,7 @@ use super::harness::{
 };
 use crate::{ConnectionLimit, Pool, PoolTarget, ProxyReport, Rejection};
 use chinthe_config::{self as config, Timeouts};
-use chinthe_core::{BackendLoad, BackendShare};
+use chinthe_model::{BackendLoad, BackendShare};
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Limit {

@@ -14,7 +14,7 @@ use crate::{
     Forwarded, Listeners, Plan, Pool, PoolTarget, Pools, ServicePlan, SourceLimits, Traffic, listen,
 };
 use chinthe_config::Timeouts;
-use chinthe_core::{BackendId, EndpointState, ServiceId};
+use chinthe_model::{BackendId, EndpointState, ServiceId};
 
 /// A plan with one service, whose backends have these ids and addresses.
 fn plan(

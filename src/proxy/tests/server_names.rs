@@ -117,7 +117,7 @@ impl Sites {
     }
 }
 
-fn owner(config: &Config) -> chinthe_core::ServiceId {
+fn owner(config: &Config) -> chinthe_model::ServiceId {
     config
         .services
         .iter()

@@ -10,7 +10,7 @@ use super::harness::{
 };
 use crate::{Pool, ProxyReport};
 use chinthe_config::{Balance, Timeouts};
-use chinthe_core::EndpointState;
+use chinthe_model::EndpointState;
 
 /// Starts a service with this connect timeout. The weights assign the tests' client to `own`.
 fn start(own: SocketAddr, other: &Backend, connect: Duration) -> (Service, Pool) {

@@ -30,7 +30,7 @@ use crate::socket::connect::{StartError, start_error};
 use crate::socket::datagram;
 use crate::socket::listener::{Listener, ListenerId};
 use chinthe_config::Transport;
-use chinthe_core::{PoolTarget, Time};
+use chinthe_model::{PoolTarget, Time};
 
 /// Datagrams from one socket before the others get their turn.
 pub(crate) const DATAGRAMS_PER_TURN: usize = 64;

@@ -19,7 +19,7 @@ use crate::socket::datagram::{self, Received};
 use crate::socket::listener::Listener;
 use crate::socket::token::EventSource;
 use chinthe_config::Transport;
-use chinthe_core::Time;
+use chinthe_model::Time;
 use chinthe_wire::path_check;
 
 /// No datagram is longer.

@@ -15,7 +15,7 @@ use crate::tcp::connection::Connection;
 use crate::tcp::connection::moved::MovedConnection;
 use crate::udp::session::MovedSession;
 use crate::udp::table::moved::MovedDatagram;
-use chinthe_core::{EndpointId, ServiceId, Time};
+use chinthe_model::{EndpointId, ServiceId, Time};
 
 /// A batch ends at this number of entries, or of unsent bytes. Its connections stand still until the
 /// new daemon has all of it. Smaller batches make an upgrade longer, and that pause hardly shorter.

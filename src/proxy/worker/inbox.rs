@@ -12,7 +12,7 @@ use crate::balance::pools::PoolTable;
 use crate::clients::orders::OrderTable;
 use crate::context::service_table::WorkerPlan;
 use crate::model::plan::ServiceIndex;
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 /// One worker's part of a `ConnectionCount`.
 pub(crate) type WorkerCount = Arc<OnceLock<u64>>;

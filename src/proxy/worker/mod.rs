@@ -32,7 +32,7 @@ use crate::tcp::connection::Connection;
 use crate::tcp::relay::Outcome;
 use crate::tcp::table::ConnectionTable;
 use crate::udp::table::Sessions;
-use chinthe_core::{BackendId, ServiceId, Time};
+use chinthe_model::{BackendId, ServiceId, Time};
 
 pub(crate) struct Worker {
     poll: Poll,

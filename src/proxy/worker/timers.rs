@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 #[derive(Debug)]
 pub(crate) struct Timers {

@@ -11,7 +11,7 @@ use super::{
     VERSION, nonce, parts, sender_of,
 };
 use crate::ids::secret_id;
-use chinthe_core::{Incarnation, MemberId};
+use chinthe_model::{Incarnation, MemberId};
 
 /// The cluster's secrets, from which all keys are derived. All clones have the same ones, also
 /// after [`replace`](Self::replace).

@@ -5,7 +5,6 @@
 //! same target and kind the one with the later stamp applies, also if it arrives first. So all nodes
 //! that have received the same overrides agree.
 
-mod client_orders;
 mod history;
 mod portable;
 mod table;
@@ -17,12 +16,15 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
-pub use self::client_orders::{Block, CLOSING_STEPS, ClientOrders};
 pub use self::history::OverrideHistory;
 pub use self::portable::{PortableOverride, StoredOverrides};
 pub use self::table::{AddressOverrides, MAX_OVERRIDES, MAX_TABLE_ENTRIES, Overrides};
 
-use crate::model::{MemberId, Time};
+use crate::model::{MemberId, OverrideStamp, Time};
+
+/// The `writer` of a tombstone, which no operator has set. It is the lowest id, so an operator's
+/// override with the same time wins.
+const NO_WRITER: MemberId = MemberId(0);
 
 /// The backend, node, VIP or client to which an operator override applies, by name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -192,17 +194,6 @@ impl AdminState {
     }
 }
 
-/// The logical time of an override. Of two overrides for the same target and kind, the one with the
-/// later stamp applies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct OverrideStamp {
-    /// Milliseconds since the Unix epoch, but always later than all stamps that the writing node
-    /// had stored.
-    pub milliseconds: u64,
-    /// The node that received the override from the operator. It breaks a tie between equal times.
-    pub writer: MemberId,
-}
-
 /// A setting that an operator has made at run time, such as a drain, a weight or the move of a VIP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Override {
@@ -263,7 +254,7 @@ impl Override {
         };
         let stamp = OverrideStamp {
             milliseconds: self.stamp.milliseconds.saturating_add(1),
-            writer: OverrideStamp::NO_WRITER,
+            writer: NO_WRITER,
         };
         Self::new(value, stamp)
     }
@@ -289,14 +280,8 @@ impl Override {
     /// Whether the entry is a tombstone: it was not set by an operator, and only ends an override
     /// whose backend, node or VIP no longer exists.
     pub fn is_tombstone(&self) -> bool {
-        self.stamp.writer == OverrideStamp::NO_WRITER && self.value.is_default()
+        self.stamp.writer == NO_WRITER && self.value.is_default()
     }
-}
-
-impl OverrideStamp {
-    /// The `writer` of a tombstone, which no operator has set. It is the lowest id, so an
-    /// operator's override with the same time wins.
-    const NO_WRITER: MemberId = MemberId(0);
 }
 
 #[cfg(test)]

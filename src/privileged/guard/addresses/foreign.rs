@@ -15,8 +15,8 @@ use crate::guard::interfaces::Interfaces;
 use crate::guard::kernel::RtnetlinkBatch;
 use crate::guard::part::{FollowUp, Part, Shared};
 use crate::guard::reporter::Reporter;
-use chinthe_core::Time;
-use chinthe_core::guard::{GuardedVip, Report, record_and_count_recent};
+use chinthe_election::guard::{GuardedVip, Report, record_and_count_recent};
+use chinthe_model::Time;
 
 /// If other programs add a VIP's address more than `MAX_REMOVALS` times within `REMOVAL_PERIOD`,
 /// the guard waits for that period before it removes the address again.

@@ -17,11 +17,11 @@ use crate::guard::part::{FollowUp, Part, Shared, poll_task};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::{KernelError, Reporter};
 use chinthe_config::Route;
-use chinthe_core::guard::{
+use chinthe_election::guard::{
     Guard, GuardEvent, InterfaceIndex, OptionalKernelFeature, Report, VipIndex,
 };
-use chinthe_core::timing::LEASE_RENEWAL;
-use chinthe_core::{Mac, Time};
+use chinthe_model::timing::LEASE_RENEWAL;
+use chinthe_model::{Mac, Time};
 
 /// Adds, renews and removes the VIPs' addresses in the kernel, and passes the results to the
 /// guard's state machine. Each address is a *lease*: the kernel removes it unless it is renewed.

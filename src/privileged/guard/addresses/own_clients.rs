@@ -15,8 +15,8 @@ use crate::guard::kernel::routes_to_holder;
 use crate::guard::part::{FollowUp, Part, Shared, poll_task};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::Reporter;
-use chinthe_core::Time;
-use chinthe_core::guard::{Guard, GuardedVip};
+use chinthe_election::guard::{Guard, GuardedVip};
+use chinthe_model::Time;
 
 /// How often the rules are compared with the kernel's. A network manager may remove foreign rules.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -21,7 +21,7 @@ use crate::guard::kernel::{
 use crate::guard::part::{FollowUp, Part, Shared, poll_task};
 use crate::guard::reporter::Reporter;
 use chinthe_config::TUNNEL;
-use chinthe_core::{Mac, Time};
+use chinthe_model::{Mac, Time};
 
 /// How often the kernel's routing and neighbour tables are read. The guard polls instead of
 /// following route events, because a routing daemon causes too many.

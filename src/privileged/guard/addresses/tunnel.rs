@@ -20,8 +20,8 @@ use crate::netlink::nf_tables::{self, Family, INPUT, OUTPUT, PREROUTING, TableNa
 use crate::netlink::rule::{Header, Meta, NftRule, padded_interface_name};
 use crate::netlink::{IpVersion, octets};
 use chinthe_config::TUNNEL;
-use chinthe_core::Time;
-use chinthe_core::guard::{OptionalKernelFeature, Report};
+use chinthe_election::guard::{OptionalKernelFeature, Report};
+use chinthe_model::Time;
 
 /// How long the guard waits before it tries again, after the kernel has refused a change of the
 /// tunnel.

@@ -14,7 +14,9 @@ use tokio::task::JoinHandle;
 
 use self::sockets::VipSocketSnapshot;
 use crate::guard::part::{FollowUp, Part, Shared, poll_task};
-use chinthe_core::guard::{ConnectionsToReset, GuardVip, GuardedVip, Report, VipIndex, VipReport};
+use chinthe_election::guard::{
+    ConnectionsToReset, GuardVip, GuardedVip, Report, VipIndex, VipReport,
+};
 
 /// The result of counting and resetting TCP connections: a report with the count for each VIP, and
 /// the first error.

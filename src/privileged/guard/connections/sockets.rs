@@ -14,8 +14,8 @@ use crate::netlink::{
     Attributes, NLM_F_ACK, NLM_F_DUMP, attribute_payloads, encode_netfilter_message, messages,
     open_socket, read_events, request,
 };
-use chinthe_core::TcpConnection;
-use chinthe_core::guard::{ConnectionsToReset, GuardVip};
+use chinthe_election::guard::{ConnectionsToReset, GuardVip};
+use chinthe_model::TcpConnection;
 use chinthe_wire::path_check;
 
 /// The netlink message types that list and destroy sockets, from `linux/sock_diag.h`.

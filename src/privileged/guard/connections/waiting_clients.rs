@@ -16,8 +16,8 @@ use super::sockets::VipSocketSnapshot;
 use crate::clock::now;
 use crate::guard::part::{FollowUp, Part, Shared, poll_task};
 use crate::guard::reporter::Reporter;
-use chinthe_core::guard::{GuardVip, GuardedVip, Report};
-use chinthe_core::{ConnectionList, TcpConnection, Time, VipId};
+use chinthe_election::guard::{GuardVip, GuardedVip, Report};
+use chinthe_model::{ConnectionList, TcpConnection, Time, VipId};
 use chinthe_wire::tcp;
 
 /// The guard reports its lists of connections in bursts of `BURST` lists, with `BURST_PAUSE` in

@@ -16,7 +16,7 @@ use crate::netlink::rule::{Meta, padded_interface_name};
 use crate::netlink::{
     IpVersion, encode_address_and_port, open_socket, read_address_and_port, request,
 };
-use chinthe_core::guard::{GuardedVip, OptionalKernelFeature};
+use chinthe_election::guard::{GuardedVip, OptionalKernelFeature};
 
 /// The priorities of the nftables chains: before DNAT and after SNAT, where packets have the
 /// addresses that the client sees.

@@ -36,10 +36,10 @@ use crate::netlink::nf_tables::{
     Family, NftBatch, TableName, WatchedTable, open_nftables_event_socket, read_changes_by_others,
 };
 use chinthe_config::ServedPorts;
-use chinthe_core::Time;
-use chinthe_core::guard::{
+use chinthe_election::guard::{
     Guard, GuardEvent, GuardedVip, OptionalKernelFeature, Report, VipIndex, VipReport,
 };
+use chinthe_model::Time;
 use chinthe_wire::beacon;
 
 /// How often the guard tries to install the fence in a row. An attempt fails if an interface

@@ -9,8 +9,8 @@ use crate::netlink::keeper::NftTableKeeper;
 use crate::netlink::nf_tables::{Family, TableName, parse_element_keys, set_elements_dump_request};
 use crate::netlink::octets;
 use crate::netlink::requests::PendingReply;
-use chinthe_core::VipId;
-use chinthe_core::guard::{GuardVip, GuardedVip};
+use chinthe_election::guard::{GuardVip, GuardedVip};
+use chinthe_model::VipId;
 
 /// The name of the set in the ring's tables.
 pub(super) const SET: &str = "asked_here";

@@ -114,7 +114,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use chinthe_core::Mac;
+    use chinthe_model::Mac;
     use chinthe_wire::arp;
 
     const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);

@@ -20,8 +20,8 @@ use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::{KernelError, Reporter, and_n_more_suffix};
 use crate::netlink::rule::padded_interface_name;
 use chinthe_config::TUNNEL;
-use chinthe_core::guard::{GuardVip, InterfaceIndex, Report, VipIndex, VipReport};
-use chinthe_core::{LinkState, Mac, Time};
+use chinthe_election::guard::{GuardVip, InterfaceIndex, Report, VipIndex, VipReport};
+use chinthe_model::{LinkState, Mac, Time};
 
 /// While an interface is unusable for a VIP, the guard polls its state this often, because the
 /// kernel sends no event when IPv6 is switched on.

@@ -15,7 +15,7 @@ use super::filter::{self, MAX_PACKET};
 use crate::launcher::channel::register_with_tokio;
 use crate::netlink::IpVersion;
 use crate::netlink::renewal::link_layer_socket_address;
-use chinthe_core::Mac;
+use chinthe_model::Mac;
 use chinthe_wire::{AddressUse, arp, ndp, spread_check};
 
 /// How many packets are read at once from each socket. The daemon's orders come first, even if

@@ -28,7 +28,7 @@ use super::source_routing::{Network, RouteTarget, SourceRouteOrRule};
 use super::{ANY_ROUTE, ErrorsByAddress, InterfaceAddress, LOOPBACK, PROTOCOL};
 use crate::netlink::requests::NetlinkRequestThread;
 use chinthe_config::Route;
-use chinthe_core::Mac;
+use chinthe_model::Mac;
 
 /// The maximum number of address changes in one netlink request. The kernel notifies all programs
 /// that watch the network of each change, and drops notifications if too many are queued.

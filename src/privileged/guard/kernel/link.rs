@@ -8,7 +8,7 @@ use libc::{
 use rtnetlink::packet_core::{DecodeError, Parseable};
 
 use crate::netlink::attribute_payloads;
-use chinthe_core::Mac;
+use chinthe_model::Mac;
 
 /// The size of `struct ifinfomsg`.
 const HEADER: usize = 16;

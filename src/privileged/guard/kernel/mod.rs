@@ -38,8 +38,8 @@ use rtnetlink::packet_route::route::{RouteMessage, RouteType};
 use crate::launcher::channel::register_with_tokio;
 use crate::netlink;
 use crate::netlink::requests::NetlinkRequestThread;
-use chinthe_core::Mac;
-use chinthe_core::timing::SLOWEST;
+use chinthe_model::Mac;
+use chinthe_model::timing::SLOWEST;
 
 pub(crate) use self::batch::{RtnetlinkBatch, network_address};
 pub(crate) use self::link::Link;

@@ -22,8 +22,8 @@ use super::batch::{route_message, rule_message};
 use super::hidden::anchor_of;
 use super::{MAIN_TABLE, RtnetlinkBatch};
 use chinthe_config::Route;
-use chinthe_core::VipId;
-use chinthe_core::guard::{GuardVip, GuardedVip};
+use chinthe_election::guard::{GuardVip, GuardedVip};
+use chinthe_model::VipId;
 
 /// The key under which [`ErrorsByAddress`](super::ErrorsByAddress) reports a refused route. No VIP
 /// has this address, so a refused route never makes a node give up a VIP.

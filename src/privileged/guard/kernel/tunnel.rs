@@ -20,7 +20,7 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use super::batch::{address_message, host_prefix, neighbour_message, route_message};
 use super::{ANY_ROUTE, RtnetlinkBatch};
 use chinthe_config::TUNNEL;
-use chinthe_core::Mac;
+use chinthe_model::Mac;
 use chinthe_wire::{member_id, tunnel};
 
 /// A placeholder address that the tunnel has while this node holds or drains a routed VIP. On an

@@ -11,8 +11,8 @@ use std::time::Duration;
 use crate::clock::now;
 use crate::guard::addresses::routing::Routing;
 use crate::guard::interfaces::Interfaces;
-use chinthe_core::guard::{InterfaceIndex, ReachabilityWatch};
-use chinthe_core::{Mac, Time};
+use chinthe_election::guard::{InterfaceIndex, ReachabilityWatch};
+use chinthe_model::{Mac, Time};
 
 /// How many gateways of each IP version get a direct ARP or ND request with every announcement.
 /// Further gateways take turns with the other machines.

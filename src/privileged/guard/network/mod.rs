@@ -10,8 +10,8 @@ use crate::clock::now;
 use crate::guard::addresses::routing::Routing;
 use crate::guard::interfaces::{Interface, Interfaces};
 use crate::guard::reporter::Reporter;
-use chinthe_core::guard::{Guard, GuardEvent, InterfaceIndex, Network, ProbeTarget, VipReport};
-use chinthe_core::{Mac, Message, Resignation};
+use chinthe_election::guard::{Guard, GuardEvent, InterfaceIndex, Network, ProbeTarget, VipReport};
+use chinthe_model::{Mac, Message, Resignation};
 use chinthe_wire::message;
 use chinthe_wire::seal::{Route, Sealer};
 

@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use crate::clock::now;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::part::{FollowUp, Part, Shared};
-use chinthe_core::Time;
-use chinthe_core::guard::{GuardEvent, InterfaceIndex};
+use chinthe_election::guard::{GuardEvent, InterfaceIndex};
+use chinthe_model::Time;
 use chinthe_wire::AddressUse;
 
 /// Reads a limited number of packets in each round, so that a flood can't stop the loop.

@@ -8,7 +8,7 @@ use crate::guard::firewall::fence::FenceTable;
 use crate::guard::network;
 use crate::guard::network::packet_reader::pass_packets_to_guard;
 use crate::guard::part::Shared;
-use chinthe_core::guard::{
+use chinthe_election::guard::{
     AddressRange, GuardAction, GuardEvent, InterfaceIndex, Report, VipIndex,
 };
 

@@ -1,4 +1,4 @@
-//! The loop of the guard process. The [`Guard`](chinthe_core::guard::Guard) decides, the parts
+//! The loop of the guard process. The [`Guard`](chinthe_election::guard::Guard) decides, the parts
 //! work, and the loop only routes between them.
 //!
 //! Each round has the same steps:
@@ -32,9 +32,9 @@ use crate::guard::network::ResignationSender;
 use crate::guard::network::direct_requests::DirectArpNdRequests;
 use crate::guard::part::{FollowUp, Shared};
 use crate::launcher::channel::{Channel, register_with_tokio};
-use chinthe_core::Time;
-use chinthe_core::guard::{InterfaceIndex, Report};
-use chinthe_core::timing::LEASE_RENEWAL;
+use chinthe_election::guard::{InterfaceIndex, Report};
+use chinthe_model::Time;
+use chinthe_model::timing::LEASE_RENEWAL;
 
 pub(super) use self::start::main;
 

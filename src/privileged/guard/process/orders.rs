@@ -9,8 +9,8 @@ use crate::guard::firewall::clients;
 use crate::guard::protocol::Order;
 use crate::launcher::channel::Received;
 use crate::netlink::drops;
-use chinthe_core::VipId;
-use chinthe_core::guard::{GuardEvent, Report, VipOrder};
+use chinthe_election::guard::{GuardEvent, Report, VipOrder};
+use chinthe_model::VipId;
 
 impl GuardProcess {
     /// Reads and carries out all orders that have arrived from the daemon.

@@ -20,8 +20,8 @@ use crate::guard::firewall::spreading::ClientSpreading;
 use crate::guard::kernel::InterfaceEvent;
 use crate::guard::network::packet_reader::PacketReader;
 use crate::guard::part::{FollowUp, Part, Shared};
-use chinthe_core::Time;
-use chinthe_core::guard::GuardEvent;
+use chinthe_election::guard::GuardEvent;
+use chinthe_model::Time;
 
 /// The maximum number of netlink notifications about interfaces and addresses that are handled as
 /// one batch.

@@ -29,7 +29,7 @@ use crate::guard::protocol::{GuardConfig, Order};
 use crate::guard::reporter::Reporter;
 use crate::launcher::channel::{Channel, Received, register_with_tokio};
 use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
-use chinthe_core::guard::{Guard, OptionalKernelFeature, Report};
+use chinthe_election::guard::{Guard, OptionalKernelFeature, Report};
 
 /// Runs the guard process until the daemon closes `socket`.
 pub(crate) fn main(socket: OwnedFd, scope: Scope, unconfined: Option<String>) -> io::Result<()> {

@@ -25,7 +25,7 @@ use crate::model::ticket::{Places, Ticket};
 use crate::socket::listener::Listener;
 use crate::tcp::relay::Outcome;
 use chinthe_config::HELLO_TIMEOUT;
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 const NO_ROOM: Outcome = Outcome::Close(CloseReason::Rejected(Rejection::Resources));
 

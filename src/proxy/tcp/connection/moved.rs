@@ -17,7 +17,7 @@ use crate::socket::side::{MovedSide, Side};
 use crate::socket::token::EventSource;
 use crate::tcp::attempt::ConnectAttempt;
 use crate::tcp::relay::{MovedRelay, Outcome, Relay};
-use chinthe_core::{EndpointId, PoolTarget, Time};
+use chinthe_model::{EndpointId, PoolTarget, Time};
 
 /// What a new daemon needs to continue a [`Connection`].
 #[derive(Debug, Serialize, Deserialize)]

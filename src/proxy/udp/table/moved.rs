@@ -13,7 +13,7 @@ use crate::socket::attachments::{Incoming, Outgoing};
 use crate::socket::listener::Listener;
 use crate::socket::token::EventSource;
 use crate::udp::session::{MovedClient, MovedSession, Session};
-use chinthe_core::Time;
+use chinthe_model::Time;
 
 /// A client's datagram that the old daemon has read, and that the new one has to pass on.
 #[derive(Debug, Serialize, Deserialize)]

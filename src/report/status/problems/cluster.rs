@@ -12,6 +12,7 @@ use crate::status::problem_details::{Majority, Mismatch, Peer, WrongEntry};
 use crate::status::snapshot::Snapshot;
 use crate::status::subject::Subject;
 use crate::status::subject::SubjectKind;
+use chinthe_core::VoteCounting;
 use chinthe_core::{AdminState, BLOCKED_INTERVALS, MemberObservation, Voters};
 use jiff::Timestamp;
 use std::collections::BTreeMap;

@@ -12,7 +12,7 @@ use super::packet::{Answer, Packet, Source, network};
 use super::ruleset::{Condition, Field, Rule, Ruleset, Verdict};
 use crate::tools::doctor::{Case, Finding, Level};
 use chinthe_config::Service;
-use chinthe_core::path_checks::listening_addresses_at;
+use chinthe_core::listening_addresses_at;
 use chinthe_privileged::forwarding::output_interface_towards;
 
 impl Packet<'_> {

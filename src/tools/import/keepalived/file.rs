@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use chinthe_core::Weight;
+use chinthe_model::Weight;
 
 use crate::model::services::Service;
 use crate::model::value::Value;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use chinthe_core::Weight;
+use chinthe_model::Weight;
 
 use super::file::Script;
 use super::values::{parse_seconds, parse_weight};

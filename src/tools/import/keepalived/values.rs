@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use chinthe_core::Weight;
+use chinthe_model::Weight;
 
 use crate::input::line::Line;
 use crate::input::words::Word;

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use chinthe_config::{duration_text, includes};
-use chinthe_core::silence_until_suspect;
-use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
+use chinthe_model::timing::LONGEST_HANG_TIMEOUT;
+use chinthe_model::timing::silence_until_suspect;
 
 use super::vips::Vip;
 use crate::input::report::{Report, Severity};

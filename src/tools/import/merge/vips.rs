@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use chinthe_core::Weight;
+use chinthe_model::Weight;
 use ipnet::IpNet;
 
 use crate::input::host::{Host, UNCONVERTED_SCRIPT, code_of, flaw};

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use chinthe_config::{self as config, ErrorReport, Failure, LARGEST_FILE, Text};
-use chinthe_core::Tracked;
+use chinthe_model::Tracked;
 
 use self::runner::Runner;
 use self::script::Line;

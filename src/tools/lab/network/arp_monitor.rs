@@ -218,7 +218,7 @@ impl Record {
         self.names
             .get(&mac)
             .cloned()
-            .unwrap_or_else(|| chinthe_core::Mac(mac).to_string())
+            .unwrap_or_else(|| chinthe_model::Mac(mac).to_string())
     }
 
     fn sent(&mut self, tag: u8) {

@@ -23,9 +23,9 @@ use rustix::net::netlink::NETFILTER;
 
 use crate::netlink::comparison::NftTableHashes;
 use crate::netlink::nf_tables::{NftBatch, TableName};
-use chinthe_core::Time;
-use chinthe_core::guard::{VipIndex, record_and_count_recent};
-use chinthe_core::timing::Timing;
+use chinthe_election::guard::{VipIndex, record_and_count_recent};
+use chinthe_model::Time;
+use chinthe_model::timing::Timing;
 
 use crate::guard::kernel::{InterfaceEvent, Link};
 use crate::netlink::renewal::NftSetRenewer;

@@ -36,8 +36,8 @@ use crate::netlink::renewal::{RenewableSet, add_renewable_set};
 use crate::netlink::rule::{Header, Meta, NftRule};
 use crate::netlink::uapi::*;
 use crate::netlink::{Attributes, IpVersion, octets};
-use chinthe_core::Mac;
-use chinthe_core::timing::Timing;
+use chinthe_model::Mac;
+use chinthe_model::timing::Timing;
 use chinthe_wire::beacon;
 use chinthe_wire::seal::MAX_DATAGRAM;
 

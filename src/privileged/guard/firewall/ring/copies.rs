@@ -20,8 +20,8 @@ use super::matches::{match_destination_in_set, only_from_unadmitted_interface};
 use crate::netlink::nf_tables::NftBatch;
 use crate::netlink::rule::{Header, Meta, NftRule};
 use crate::netlink::{IpVersion, octets};
-use chinthe_core::Mac;
-use chinthe_core::guard::Ring;
+use chinthe_election::guard::Ring;
+use chinthe_model::Mac;
 
 /// The TTL of a packet that has made a full circle of the ring. A packet with n hops left has this
 /// TTL plus n.

@@ -7,8 +7,8 @@ use crate::guard::kernel::LOOPBACK;
 use crate::netlink::nf_tables::Family;
 use crate::netlink::rule::padded_interface_name;
 use chinthe_config::ServedPorts;
-use chinthe_core::Mac;
-use chinthe_core::guard::Ring;
+use chinthe_election::guard::Ring;
+use chinthe_model::Mac;
 
 /// All that the ring's rules depend on. Equal inputs give equal tables.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

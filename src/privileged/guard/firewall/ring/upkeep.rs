@@ -11,7 +11,7 @@ use crate::netlink::nf_tables::{
     Family, TableName, encode_as_one_transaction, parse_element_keys, set_elements_dump_request,
 };
 use crate::netlink::requests::PendingReply;
-use chinthe_core::guard::{Guard, GuardEvent, OptionalKernelFeature};
+use chinthe_election::guard::{Guard, GuardEvent, OptionalKernelFeature};
 
 /// The nftables families that have a table of the ring.
 const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];

@@ -18,10 +18,10 @@ use crate::guard::protocol::GuardConfig;
 use crate::netlink::nf_tables::parse_element_keys;
 use crate::netlink::{Reply, octets, request};
 use chinthe_config::ServedPorts;
-use chinthe_core::guard::{
+use chinthe_election::guard::{
     ConnectionShares, Guard, GuardEvent, OptionalKernelFeature, SpreadCheckResult, VipIndex,
 };
-use chinthe_core::{Mac, VipId};
+use chinthe_model::{Mac, VipId};
 use chinthe_wire::spread_check::SMALL;
 
 /// How many large test datagrams each attempt of the spread check sends to the peer. That check

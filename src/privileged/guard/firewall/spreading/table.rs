@@ -28,9 +28,9 @@ use crate::netlink::rule::{Header, Meta, NftRule, SOURCE_PORT};
 use crate::netlink::uapi::NFTA_HOOK_DEV;
 use crate::netlink::{IpVersion, octets};
 use chinthe_config::{ServedPorts, Transport};
-use chinthe_core::Mac;
-use chinthe_core::guard::ConnectionShares;
-use chinthe_core::timing::LEASE_RENEWAL;
+use chinthe_election::guard::ConnectionShares;
+use chinthe_model::Mac;
+use chinthe_model::timing::LEASE_RENEWAL;
 use chinthe_wire::spread_check;
 
 const FAMILY: Family = Family::Netdev;

@@ -18,8 +18,8 @@ use chinthe_config::options::SETTINGS;
 use chinthe_config::{
     self as config, Balance, CheckKind, Config, Endpoint, HealthCheck, HealthCheckKind, Service,
 };
-use chinthe_core::Tracked;
 use chinthe_import::{Host, HostFile, ImportError, Imported, Severity};
+use chinthe_model::Tracked;
 use proptest::prelude::*;
 use toml::de::{DeTable, DeValue};
 

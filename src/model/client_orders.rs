@@ -5,9 +5,20 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 
-use super::OverrideStamp;
-use crate::model::{BackendId, ServiceId};
+use crate::{BackendId, MemberId, ServiceId};
+
+/// The logical time of an override. Of two overrides for the same target and kind, the one with the
+/// later stamp applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct OverrideStamp {
+    /// Milliseconds since the Unix epoch, but always later than all stamps that the writing node
+    /// had stored.
+    pub milliseconds: u64,
+    /// The node that received the override from the operator. It breaks a tie between equal times.
+    pub writer: MemberId,
+}
 
 /// The connections of a backend are closed in this many equal parts, so that their clients don't all
 /// reach the other backends at once.

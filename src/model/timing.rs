@@ -59,13 +59,13 @@ pub const HOLD_WITHOUT_GUARD: Duration = Duration::from_millis(800);
 /// then new connections can arrive at the old holder.
 pub const ARP_CONVERGENCE: Duration = Duration::from_secs(1);
 /// The time between two ARP or ND probes while another machine still answers for the address.
-pub(crate) const PROBE_INTERVAL_AFTER_REPLY: Duration = Duration::from_millis(10);
+pub const PROBE_INTERVAL_AFTER_REPLY: Duration = Duration::from_millis(10);
 /// In a split brain, a node surely counts as the older holder of the VIP if it has acquired the VIP
 /// this much earlier than the other one (R9 of `PROTOCOL.md`).
-pub(crate) const SENIORITY: Duration = Duration::from_secs(1);
+pub const SENIORITY: Duration = Duration::from_secs(1);
 /// A holder releases the VIP this long before the votes of its majority expire, so that it can
 /// still announce the release to the other nodes.
-pub(crate) const GRANT_MARGIN: Duration = Duration::from_millis(20);
+pub const GRANT_MARGIN: Duration = Duration::from_millis(20);
 /// How long the daemon usually waits for a reply of the guard process. On an idle machine the reply
 /// takes microseconds.
 pub const GUARD_ANSWER: Duration = Duration::from_millis(200);
@@ -261,7 +261,7 @@ const _: () = {
 
 /// How long a VIP's holder relies on a vote that is valid for `grant` on the voter. The result is
 /// shorter, to cover clocks whose speeds differ by 6 %, and a guard process that wakes late.
-pub(crate) const fn vote_validity_for_holder(grant: Duration) -> Duration {
+pub const fn vote_validity_for_holder(grant: Duration) -> Duration {
     let margin = scale_duration(grant, 1, 16).saturating_add(Duration::from_millis(10));
     grant.saturating_sub(max(margin, Duration::from_millis(50)))
 }
@@ -276,14 +276,14 @@ pub const fn claim_duration(vips: usize) -> Duration {
 /// How long a node refrains from acquiring a VIP after another node has announced that it is about
 /// to (R3 and R6 of `PROTOCOL.md`). That is longer than [`claim_duration`], to cover the delay of
 /// the packet filter that silences a hung node, and clocks whose rates differ by 6 %.
-pub(crate) const fn wait_time_for_peer_claim(vips: usize) -> Duration {
+pub const fn wait_time_for_peer_claim(vips: usize) -> Duration {
     scale_duration(claim_duration(vips).saturating_add(FENCE_MARGIN), 16, 15)
 }
 
 /// The length of one time slot of an election, on a node with this many VIPs. Candidates claim a
 /// VIP without a holder in successive slots, the best one first (R2 of `PROTOCOL.md`). A slot is
 /// long enough for a better node's claim to arrive.
-pub(crate) const fn election_slot_time(vips: usize) -> Duration {
+pub const fn election_slot_time(vips: usize) -> Duration {
     max(Duration::from_millis(20), acquisition_time(vips))
 }
 
@@ -304,4 +304,16 @@ const fn min(a: Duration, b: Duration) -> Duration {
 
 const fn max(a: Duration, b: Duration) -> Duration {
     if a.as_nanos() < b.as_nanos() { b } else { a }
+}
+/// How long a `notify` command may keep running after the next transition of its VIP.
+pub const OUTDATED_NOTIFY_TIME: Duration = Duration::from_secs(2);
+
+/// A member's failure is suspected after it has been silent for this many halves of its
+/// advertisement interval.
+const SUSPECT_HALF_INTERVALS: u32 = 3;
+
+/// How long a member with this advertisement interval may be silent before its failure is
+/// suspected.
+pub fn silence_until_suspect(interval: Duration) -> Duration {
+    interval * SUSPECT_HALF_INTERVALS / 2
 }

@@ -52,7 +52,7 @@ impl EndpointId {
 
     /// A hash like [`hash_for_advertisement`](Self::hash_for_advertisement), of the backend's
     /// `service` and address. It outlasts a renaming of the backend.
-    pub(crate) fn hash_of_server(self, service: ServiceId) -> u32 {
+    pub fn hash_of_server(self, service: ServiceId) -> u32 {
         hash_address(service.0, self.address)
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{
+use crate::{
     Cause, IndicatorId, IndicatorReport, LoadReports, MemberId, PortId, Reason, ServiceId, Verdict,
     VipId, VipState, Voters,
 };
@@ -193,6 +193,34 @@ pub struct Extension {
     pub lost_backends: BackendSet,
 }
 
+impl Extension {
+    fn without_loads(&self) -> impl PartialEq + use<'_> {
+        let Self {
+            listeners,
+            other_address,
+            only_multicast_from,
+            drained_backends,
+            unsteady_services,
+            newest_generation,
+            file_generations,
+            backend_loads: _,
+            steady_backends,
+            lost_backends,
+        } = self;
+        (
+            listeners,
+            other_address,
+            only_multicast_from,
+            drained_backends,
+            unsteady_services,
+            newest_generation,
+            file_generations,
+            steady_backends,
+            lost_backends,
+        )
+    }
+}
+
 /// A set of backends, as a bitmap for each service. Each backend has one bit, in the order of the
 /// configuration file and beginning with the lowest bit. So thousands of backends fit into an
 /// advertisement.
@@ -279,6 +307,16 @@ pub enum ListenerState {
 }
 
 impl Advertisement {
+    /// Whether a field that only the policy reads differs from the `earlier` advertisement. The ages of
+    /// results and the loads of backends change all the time and concern no VIP, so they don't count.
+    pub fn has_news_for_policy(&self, earlier: &Self) -> bool {
+        let [new_tests, old_tests] =
+            [self, earlier].map(|one| one.indicators.iter().map(IndicatorReport::without_ages));
+        new_tests.ne(old_tests)
+            || (&self.abilities, &self.findings) != (&earlier.abilities, &earlier.findings)
+            || self.extension.without_loads() != earlier.extension.without_loads()
+    }
+
     /// How long before this advertisement its sender had last received an advertisement from
     /// `other`; `None` if it doesn't list that node. `last_seen` has to be sorted by member.
     pub fn time_since_receipt_from(&self, other: MemberId) -> Option<Duration> {

@@ -69,7 +69,7 @@ impl CheckFailure {
     }
 
     /// Whether the backend's program has sent nothing. A refusal can come from a firewall.
-    pub(crate) fn is_silence(&self) -> bool {
+    pub fn is_silence(&self) -> bool {
         matches!(
             self.kind(),
             FailureKind::Timeout | FailureKind::Unreachable | FailureKind::Refused

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
-use crate::model::{Time, VipId};
+use crate::{Time, VipId};
 
 /// One change of a VIP's state on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -151,7 +151,7 @@ pub enum Cause {
 
 impl Cause {
     /// Whether a node that releases a VIP for this reason still reaches its clients.
-    pub(crate) const fn old_holder_still_reaches_clients(self) -> bool {
+    pub const fn old_holder_still_reaches_clients(self) -> bool {
         matches!(
             self,
             Self::Priority

@@ -1,4 +1,4 @@
-//! The parts of the configuration that the election reads.
+//! The nodes that the configuration names, and how they probe an address.
 
 use std::net::IpAddr;
 

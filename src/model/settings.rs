@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::timing::Timing;
-use crate::model::{
+use crate::timing::Timing;
+use crate::{
     BackendId, Balance, CheckId, ClusterSettings, MemberId, NamedNode, ProbeMethod, ProxyHeader,
-    ServiceId, VipId, Voters,
+    ServiceId, VipId, Voters, wildcard,
 };
 
 /// The settings of one node.
@@ -64,7 +64,8 @@ pub struct Settings {
 const INTERVAL_WITHOUT_VIPS: Duration = Duration::from_secs(1);
 
 impl Settings {
-    pub(crate) fn cluster(&self) -> ClusterSettings<'_> {
+    /// The part that the election reads.
+    pub fn cluster(&self) -> ClusterSettings<'_> {
         ClusterSettings {
             me: self.me,
             name: &self.name,
@@ -75,7 +76,7 @@ impl Settings {
 
     /// The basis of this node's election timers: the shortest advertisement interval of all its
     /// VIPs, and `hang_timeout`.
-    pub(crate) fn timing(&self) -> Timing {
+    pub fn timing(&self) -> Timing {
         let interval = self.vips.iter().map(|vip| vip.advertisement_interval).min();
         Timing {
             interval: interval.unwrap_or(INTERVAL_WITHOUT_VIPS),
@@ -95,7 +96,7 @@ pub struct ServiceSettings {
     /// The service's backends, in the order of the configuration file.
     pub backends: Vec<BackendSettings>,
     /// How long connections continue on a node from which their VIP has moved. Without a value
-    /// they continue until another [`DrainLimit`](crate::DrainLimit) ends them.
+    /// they continue until another `DrainLimit` ends them.
     pub drain_timeout: Option<Duration>,
     /// How the backends share the clients.
     pub balance: Balance,
@@ -123,6 +124,60 @@ pub struct PathCheckSettings {
     pub is_forwarded: bool,
 }
 
+/// How many ports of a service the path checks connect to. A range can have thousands of ports, and
+/// only its first ones are checked.
+const PORTS_PER_SERVICE: usize = 8;
+
+impl PathCheckSettings {
+    /// The addresses that path checks of this service connect to at a node's own address `ip`. The
+    /// ports of a kernel-forwarded service are included, because the kernel forwards path checks
+    /// there, too.
+    pub fn addresses_to_check_at_node(&self, ip: IpAddr) -> impl Iterator<Item = SocketAddr> {
+        let forwarded = self
+            .listen
+            .iter()
+            .filter(move |at| self.is_forwarded && at.is_ipv4() == ip.is_ipv4());
+        let forwarded = forwarded.map(move |at| SocketAddr::new(ip, at.port()));
+        listening_addresses_at(ip, &self.listeners)
+            .chain(forwarded)
+            .take(PORTS_PER_SERVICE)
+    }
+
+    /// Whether the port of this address of a VIP has no listener at the nodes' own addresses.
+    pub fn is_only_at_vip(&self, address: SocketAddr) -> bool {
+        !self.is_forwarded && !self.listeners.contains(&wildcard(address))
+    }
+
+    /// The addresses that path checks of this service connect to at a VIP with the addresses `vip`.
+    /// They are the service's first ports at the first IPv4 and the first IPv6 address at which it
+    /// accepts clients.
+    pub fn addresses_to_check_at_vip(&self, vip: &[IpAddr]) -> impl Iterator<Item = SocketAddr> {
+        [true, false].into_iter().flat_map(move |is_ipv4| {
+            let mut ips = vip.iter().filter(|ip| ip.is_ipv4() == is_ipv4);
+            let first = ips.find(|ip| listening_addresses_at(**ip, &self.listen).next().is_some());
+            first
+                .into_iter()
+                .flat_map(|ip| listening_addresses_at(*ip, &self.listen).take(PORTS_PER_SERVICE))
+        })
+    }
+}
+
+/// The socket addresses at `ip` that `listeners` accept clients on: one for each listener that is
+/// bound to `ip`, or to the wildcard address of its IP version.
+pub fn listening_addresses_at(
+    ip: IpAddr,
+    listeners: &[SocketAddr],
+) -> impl Iterator<Item = SocketAddr> {
+    let has_ip = move |at: &&SocketAddr| {
+        let exact = SocketAddr::new(ip, at.port());
+        [exact.ip(), wildcard(exact).ip()].contains(&at.ip())
+    };
+    listeners
+        .iter()
+        .filter(has_ip)
+        .map(move |at| SocketAddr::new(ip, at.port()))
+}
+
 /// A backend of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -146,7 +201,7 @@ pub struct BackendSettings {
     /// if it gets its whole share at once.
     pub slow_start: Duration,
     /// The backend has an agent check (HAProxy's `agent-check`), so
-    /// [`HealthInput::AgentReported`](crate::HealthInput::AgentReported) can arrive.
+    /// `HealthInput::AgentReported` can arrive.
     pub has_agent: bool,
     /// The health check has `type = "none"`.
     pub has_no_check: bool,
@@ -168,7 +223,7 @@ pub struct BackendSettings {
 pub enum BackendAddress {
     /// A fixed IP address and port.
     Fixed(SocketAddr),
-    /// A DNS name. [`HealthInput::Resolved`](crate::HealthInput::Resolved) delivers its addresses.
+    /// A DNS name. `HealthInput::Resolved` delivers its addresses.
     Name(String),
 }
 
@@ -238,7 +293,7 @@ pub struct VipSettings {
     /// a client does; `None` if there are no such checks.
     pub path_check: Option<PathCheckSettings>,
     /// How long the connections at `local_ports` continue on a node from which the VIP has moved. Without a value
-    /// they continue until another [`DrainLimit`](crate::DrainLimit) ends them.
+    /// they continue until another `DrainLimit` ends them.
     pub drain_timeout: Option<Duration>,
     /// All eligible nodes serve the VIP's clients, not only its holder: `active = "all"`.
     pub is_all_active: bool,
@@ -254,26 +309,28 @@ pub struct VipSettings {
 impl VipSettings {
     /// The VIP whose election decides which node holds this one: the first VIP of its group, or
     /// this VIP itself if it has no group.
-    pub(crate) fn group_leader_or_self(&self) -> VipId {
+    pub fn group_leader_or_self(&self) -> VipId {
         self.leader.unwrap_or(self.id)
     }
 
-    pub(crate) fn has_service(&self) -> bool {
+    /// Whether a service listens at one of the VIP's addresses.
+    pub fn has_service(&self) -> bool {
         !self.services.is_empty()
     }
 
-    pub(crate) fn has_local_ports(&self) -> bool {
+    /// Whether the VIP has `local_ports`.
+    pub fn has_local_ports(&self) -> bool {
         !self.local_ports.is_empty()
     }
 
     /// Whether the VIP's clients at `local_ports` are spread over the local programs of all nodes
     /// (`active = "all"`).
-    pub(crate) fn spreads_local_ports(&self) -> bool {
+    pub fn spreads_local_ports(&self) -> bool {
         self.is_all_active && self.has_local_ports()
     }
 
     /// Whether any connections should continue on the old holder after a planned move.
-    pub(crate) fn drains_after_move(&self) -> bool {
+    pub fn drains_after_move(&self) -> bool {
         self.has_service() || self.has_local_ports() && self.drain_timeout != Some(Duration::ZERO)
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{BackendLoad, EndpointId};
+use crate::{BackendLoad, EndpointId};
 
 /// The open and waiting clients of one node, by backend address. An address
 /// without an entry has no clients.
