@@ -29,8 +29,8 @@ const MOVE_DURATION: &str = "10m";
 const RISE_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// After this time, the status counts each connection that began before a drain. The other nodes'
-/// counts are about two seconds old, and version 0.7.0 needs another second for the override.
-const COUNT_DELAY: Duration = Duration::from_secs(4);
+/// counts are about two seconds old.
+const COUNT_DELAY: Duration = Duration::from_secs(3);
 /// The new daemon of an upgrade publishes the count of its inherited connections within this time.
 const UPGRADE_GAP: Duration = Duration::from_secs(3);
 

@@ -22,8 +22,7 @@ pub struct CheckId(pub u64);
 /// a database server as a replica and as the primary.
 ///
 /// Endpoints are ordered by address first, which [`Pool::state_at_address`](crate::Pool::state_at_address) needs.
-/// They are serialized as pairs, because daemons of different versions exchange their lists of
-/// backends (`Pool`) during an upgrade.
+/// They are serialized as pairs, because daemons of different versions exchange them during an upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "(SocketAddr, BackendId)", into = "(SocketAddr, BackendId)")]
 pub struct EndpointId {

@@ -14,8 +14,7 @@ use crate::{BackendId, Balance, EndpointId, ProxyHeader, ServiceId};
 pub type Pools = BTreeMap<ServiceId, Arc<Pool>>;
 
 /// The backends that may receive new connections of one service.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Pool {
     /// How the backends share the connections.
     pub balance: Balance,
@@ -33,7 +32,6 @@ pub struct Pool {
     /// The health checks have marked all backends as down. New clients don't wait.
     pub is_down: bool,
     /// For each address of each backend: whether its open connections stay or end.
-    #[serde(with = "as_pairs")]
     pub endpoints: BTreeMap<EndpointId, EndpointState>,
     /// The proxy closes the TCP connections to a backend address that is down, in maintenance or
     /// removed: `when_backend_down = "close"`.
@@ -44,25 +42,8 @@ pub struct Pool {
     pub verdict_time: Duration,
 }
 
-/// Writes [`Pool::endpoints`] as a list, because a key in JSON can't have two parts.
-mod as_pairs {
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    use super::{BTreeMap, EndpointId, EndpointState};
-
-    type States = BTreeMap<EndpointId, EndpointState>;
-
-    pub(super) fn serialize<S: Serializer>(states: &States, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(states)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<States, D::Error> {
-        Vec::deserialize(from).map(States::from_iter)
-    }
-}
-
 /// What happens to the open connections to one address of a backend. The best case comes first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EndpointState {
     /// The backend's address is in service, so its TCP connections and UDP sessions stay.
     Alive,

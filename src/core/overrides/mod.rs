@@ -171,12 +171,6 @@ impl OverrideSchedule {
             .map(|(_, entry)| entry.stamp)
             .collect();
         node.overrides.merge_history(&saved.history, &stamps);
-        // A daemon of 0.7.0 has no history. Without a disk, it has seen all that is still around.
-        if saved.history == OverrideHistory::default() {
-            for stamp in stamps {
-                node.overrides.history.record_seen(0, stamp);
-            }
-        }
         self.restored = saved.restored;
         self.closing.clone_from(&saved.closing);
         self.orphans.restored.clone_from(&saved.restored_orphans);

@@ -92,7 +92,6 @@ pub(super) async fn ask_for_advice(
             Some(clients) => find_cutoffs(&new.config, &removals, &name, &clients)
                 .for_each(|failure| forecast.add_cutoff(failure)),
             None if removals.addresses.is_empty() && removals.ports.is_empty() => {}
-            // A node of 0.7.0 doesn't understand the question.
             None => forecast.add_cutoff(Failure::new(
                 "the file removes an address or a port, and that node doesn't tell whether it has clients there",
                 "look for a typing error; otherwise reload when all nodes are upgraded",

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 pub(crate) use self::exchange::{Exchange, Received};
 
 use self::answers::{Answer, Question};
-use crate::cluster::{connections, gossip_keys};
+use crate::cluster::connections;
 use crate::observe::observer::StatusObserver;
 use crate::observe::publisher::Published;
 use crate::setup::errors::find_name;
@@ -326,11 +326,8 @@ fn other_nodes(
         .nodes()
         .filter(|(_, record)| record.is_expected_to_run());
     let known = expected.map(move |(id, record)| {
-        let gossip = latest.gossip.members.get(&record.name);
         let address = if !cluster.is_running(id) {
             Err(UNREACHABLE)
-        } else if gossip.is_some_and(|entry| gossip_keys::has_version_0_7(&entry.values)) {
-            Err("it runs version 0.7.0; run `chinthe connections` there")
         } else {
             Ok((record.address, chinthe_peers::PORT).into())
         };

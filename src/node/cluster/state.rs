@@ -208,19 +208,12 @@ impl ClusterState {
                 .overrides
                 .get(*name)
                 .is_some_and(|read| read.has_been_whole);
-            entry.values.contains_key(STATE)
-                && (has_table || gossip_keys::has_version_0_7(&entry.values))
+            entry.values.contains_key(STATE) && has_table
         });
         let received: BTreeSet<MemberId> = published.map(|(name, _)| member_id(name)).collect();
         let mut live = members.alive(now).peekable();
         self.is_synced = live.peek().is_some() && live.all(|(id, _)| received.contains(&id));
         self.is_synced
-    }
-
-    /// Whether the member with this name runs version 0.7.0.
-    pub(crate) fn has_version_0_7(&self, member: &str) -> bool {
-        let entry = self.directory.members.get(member);
-        entry.is_some_and(|entry| gossip_keys::has_version_0_7(&entry.values))
     }
 
     /// Collects what this node needs to coordinate a reload of the whole cluster: the other nodes,
@@ -264,7 +257,7 @@ mod tests {
 
     /// A gossip directory in which `ha2` publishes `values`.
     fn directory(values: &[(&str, &str)]) -> Directory {
-        let values = [(STATE, "up"), ("cfg", DIGEST)].iter().chain(values);
+        let values = [(STATE, "running"), ("cfg", DIGEST)].iter().chain(values);
         let entry = Entry {
             address: "192.168.56.22:7780".parse().expect("an address"),
             generation: 1,
@@ -276,27 +269,6 @@ mod tests {
         };
         Directory {
             members: [("ha2".to_owned(), entry)].into(),
-        }
-    }
-
-    #[test]
-    fn only_changed_overrides_are_passed_to_the_core() {
-        let (config, identity, _) = example::node();
-        let node = Node {
-            config: config.into(),
-            identity,
-            digest: DIGEST.into(),
-        };
-        let stored: Vec<_> = include_str!("../../../tests/versions/0.7.0/overrides.txt")
-            .lines()
-            .collect();
-        let mut state = ClusterState::default();
-        for (second, expected) in [(stored[1], 2), (stored[1], 0), (stored[2], 1)] {
-            state.set_gossip_directory(directory(&[("adm/0", stored[0]), ("adm/1", second)]));
-            assert_eq!(
-                state.evaluate_gossip(&node, |_| false, CLOCKS).inputs.len(),
-                expected
-            );
         }
     }
 

@@ -91,11 +91,10 @@ impl Driver {
 
     /// Replies to each command whose override has reached the disk and the other nodes.
     pub(super) fn answer_confirmed_commands(&mut self) {
-        let cluster = &self.network.cluster;
         let name = &self.node.identity.name;
         // At the time of the last decision, the roster has each dead member as dead.
         let now = self.round.woke_at();
-        if (self.commands).is_any_finished(&self.core, cluster, &self.storage, name, now) {
+        if (self.commands).is_any_finished(&self.core, &self.storage, name, now) {
             // The client's next request for the status has to show what the nodes have confirmed.
             self.publish_snapshot();
             self.commands.send_replies();

@@ -4,14 +4,10 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::cluster::gossip_keys::{MAX_WEIGHTS_IN_0_7, is_known_to_0_7};
-use crate::cluster::state::ClusterState;
 use crate::storage::{Durability, SLOW_WRITE, Storage};
 use chinthe_config::Failure;
 use chinthe_core::{Core, Member, OverrideStamp, Time};
-use chinthe_report::admin::{
-    CONFIRMATION_TIMEOUT, OverrideList, OverrideRefused, OverrideReply, OverrideResult,
-};
+use chinthe_report::admin::{CONFIRMATION_TIMEOUT, OverrideRefused, OverrideReply, OverrideResult};
 use chinthe_report::status::peer_from_config_entry;
 
 /// The admin server's limit of clients bounds their number.
@@ -56,7 +52,6 @@ impl PendingCommands {
     pub(super) fn is_any_finished(
         &mut self,
         core: &Core,
-        cluster: &ClusterState,
         storage: &Storage,
         node: &str,
         now: Time,
@@ -64,9 +59,7 @@ impl PendingCommands {
         for command in &mut self.0 {
             let waited = now.since(command.since);
             let unconfirmed = core.members_without_override(command.stamp, now);
-            let (old, awaited): (Vec<_>, Vec<_>) = unconfirmed
-                .map(Member::name)
-                .partition(|name| cluster.has_version_0_7(name));
+            let awaited: Vec<_> = unconfirmed.map(Member::name).collect();
             let durability = storage.durability(command.revision);
             if !awaited.is_empty() {
                 let names = awaited.into_iter().map(str::to_owned).collect();
@@ -75,8 +68,7 @@ impl PendingCommands {
             } else if durability != Durability::Pending || waited >= SLOW_WRITE {
                 let mut reply = std::mem::take(&mut command.reply);
                 let warnings = (disk_warning(durability, node, waited).into_iter())
-                    .chain(unreachable_warning(core))
-                    .chain(version_warning(core, &reply.overrides, &old, now));
+                    .chain(unreachable_warning(core));
                 reply.warnings.extend(warnings);
                 command.result = Some(Ok(reply));
             }
@@ -121,41 +113,6 @@ fn unreachable_warning(core: &Core) -> Option<Failure> {
         Failure::new(
             format!("the override has not reached `{}`", dead.join("`, `")),
             "an unreachable node gets it when it returns; if that node still runs, it uses the earlier settings until then",
-        )
-    })
-}
-
-fn version_warning(core: &Core, set: &OverrideList, old: &[&str], now: Time) -> Option<Failure> {
-    if !old.is_empty()
-        && set
-            .entries
-            .iter()
-            .any(|entry| !is_known_to_0_7(&entry.target))
-    {
-        let message = format!(
-            "version 0.7.0 on `{}` ignores this override",
-            old.join("`, `")
-        );
-        return Some(Failure::new(message, "upgrade chinthe there"));
-    }
-    if !old.is_empty() && set.entries.iter().any(|entry| entry.close_after.is_some()) {
-        let message = format!(
-            "version 0.7.0 on `{}` closes no connection",
-            old.join("`, `")
-        );
-        return Some(Failure::new(message, "upgrade chinthe there"));
-    }
-    let in_force = core
-        .overrides()
-        .iter()
-        .filter(|(target, entry)| is_known_to_0_7(target) && entry.is_in_force(now));
-    (!old.is_empty() && in_force.count() > MAX_WEIGHTS_IN_0_7).then(|| {
-        Failure::new(
-            format!(
-                "version 0.7.0 on `{}` applies only {MAX_WEIGHTS_IN_0_7} weights, and 100 overrides in all",
-                old.join("`, `")
-            ),
-            "upgrade chinthe there",
         )
     })
 }

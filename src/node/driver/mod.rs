@@ -58,7 +58,7 @@ use crate::services::Services;
 use crate::services::decisions::Decisions;
 use crate::setup::Node;
 use crate::storage::Storage;
-use crate::upgrade::{AdminListeners, OldDaemons, ReplacedDaemon, UpgradeAttempt};
+use crate::upgrade::{AdminListeners, IncomingConnections, ReplacedDaemon, UpgradeAttempt};
 use chinthe_config::{Failure, Secret};
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
 use chinthe_core::round::{ControlLoopRound, RoundStep};
@@ -115,7 +115,7 @@ struct ReadySockets {
 pub(super) enum DriverExit {
     /// The node has stopped. The `Failure` is the error that stopped it, and is `None` after an
     /// operator's stop.
-    Stopped(Option<Failure>, OldDaemons),
+    Stopped(Option<Failure>, Option<IncomingConnections>),
     /// A new daemon has taken over from this one.
     Replaced(Box<ReplacedDaemon>),
     /// This daemon has never begun its work: it was started for an upgrade but has not taken over,
@@ -283,7 +283,7 @@ impl Driver {
         self.services.proxy.set_forwarded(Forwarded::default());
         DriverExit::Stopped(
             self.stop.and_then(|stop| stop.error),
-            self.services.old_daemons,
+            self.services.incoming,
         )
     }
 

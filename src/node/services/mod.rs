@@ -26,7 +26,7 @@ use self::worker_watch::ProxyWorkerWatch;
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, OpenedListeners};
 use crate::trial::ClientHistory;
-use crate::upgrade::OldDaemons;
+use crate::upgrade::IncomingConnections;
 use chinthe_config::{Forward, Transport};
 use chinthe_core::HealthInput;
 use chinthe_core::VipInput;
@@ -61,7 +61,8 @@ pub(crate) struct Services {
     workers: ProxyWorkerWatch,
     pub(crate) forwarding: KernelForwarding,
     pub(crate) paths: PathCheckDiagnosis,
-    pub(crate) old_daemons: OldDaemons,
+    /// The connections that the old daemon of an upgrade is still sending.
+    pub(crate) incoming: Option<IncomingConnections>,
     pub(crate) clients: ClientHistory,
     clients_due: Time,
     pub(crate) cuts: Cuts,
@@ -83,9 +84,9 @@ struct PendingCount {
     of_proxy: ConnectionCount,
     /// The connections to other local programs, once the guard process has reported them.
     local: Option<u64>,
-    /// Each old daemon counts as one connection. The number is from the start of the count, because
-    /// the workers miss the connections that arrive later.
-    old_daemons: u64,
+    /// An old daemon still had connections at the start of the count. They count as one, because the
+    /// workers miss those that arrive later.
+    has_incoming: bool,
 }
 
 impl Services {
@@ -102,7 +103,7 @@ impl Services {
             workers: ProxyWorkerWatch::default(),
             forwarding,
             paths: PathCheckDiagnosis::default(),
-            old_daemons: OldDaemons::default(),
+            incoming: None,
             clients: ClientHistory::default(),
             clients_due: Time::ZERO,
             cuts: Cuts::default(),
@@ -267,16 +268,9 @@ impl Services {
                 .any(|service| service.id == listener.service)
         };
         let keep = |listener: &Listener| self.overlap_until.is_some() && is_forwarded(listener);
-        let before = self.listeners.configured_or_open();
         let listeners = self
             .listeners
             .reconcile(opened, self.proxy.loop_counts().len(), keep);
-        if before
-            .difference(&self.listeners.configured_or_open())
-            .any(|closed| closed.transport == Transport::Udp)
-        {
-            self.old_daemons.close_udp_listeners();
-        }
         let plan = Plan::new(&node.config);
         self.forwarding.begun.forget_removed(&plan);
         self.pass_external_counts_to_proxy();
@@ -285,10 +279,8 @@ impl Services {
 
     pub(crate) fn update_backend_pools(&mut self, backends: &core::Services, node: &Node) {
         let started_at = clock::now();
-        let pools = backends.pools();
-        self.old_daemons.send_backend_pools(&pools);
         self.proxy.set_client_orders(backends.client_orders());
-        self.proxy.set_pools(pools);
+        self.proxy.set_pools(backends.pools());
         self.forwarding
             .recompute_desired_state(backends, &node.config, &node.identity.name);
         let pause = (clock::now().since(started_at) * POOLS_PAUSE_FACTOR).min(LONGEST_POOLS_PAUSE);
@@ -305,7 +297,8 @@ impl Services {
     /// When the control loop has to wake up next to update the proxy's backend pools, or to resume
     /// the proxy after an upgrade. `None` if neither is pending.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        let resume_at = self.old_daemons.deadline(clock::now());
+        let resume_at =
+            (self.incoming.as_ref()).and_then(|incoming| incoming.deadline(clock::now()));
         self.next_pool_update_at()
             .into_iter()
             .chain(resume_at)
@@ -320,9 +313,13 @@ impl Services {
         }
         // This can resume the proxy. Without its shares, a new UDP client would then evict all
         // sessions of a backend with a limit.
-        self.has_outdated_pools |= self.old_daemons.poll(&self.proxy, clock::now());
+        let arrived = (self.incoming).take_if(|incoming| incoming.poll(&self.proxy, clock::now()));
+        // The connections may belong to a removed service, which has no pool yet.
+        self.has_outdated_pools |= arrived.is_some();
         // A count of only a part of the connections would give their places to other nodes.
-        if !self.owes_loads || self.old_daemons.is_proxy_paused() {
+        if !self.owes_loads
+            || (self.incoming.as_ref()).is_some_and(IncomingConnections::is_proxy_paused)
+        {
             return None;
         }
         self.owes_loads = false;
@@ -437,7 +434,7 @@ impl Services {
         let count = PendingCount {
             of_proxy: self.proxy.count_connections(addresses),
             local: None,
-            old_daemons: self.old_daemons.count(),
+            has_incoming: self.incoming.is_some(),
         };
         self.counts.insert(vip, count);
     }
@@ -450,7 +447,7 @@ impl Services {
             let Some((own, local)) = count.of_proxy.result().zip(count.local) else {
                 return true;
             };
-            let connections = own + local + count.old_daemons;
+            let connections = own + local + u64::from(count.has_incoming);
             inputs.push(Input::Vip(
                 vip,
                 VipInput::ConnectionsCounted { connections },
@@ -467,7 +464,9 @@ impl Services {
         service: Option<ServiceId>,
         addresses: &[IpAddr],
     ) -> ConnectionCount {
-        self.old_daemons.abandon_connections(service, addresses);
+        if let Some(incoming) = &mut self.incoming {
+            incoming.abandoned.insert((service, addresses.to_vec()));
+        }
         self.proxy.abandon_connections(service, addresses)
     }
 

@@ -36,7 +36,9 @@ use crate::setup::errors::{RunError, out_of_resources_at_start_error};
 use crate::setup::kernel::log_missing_features;
 use crate::setup::validation::{check_congestion_control, find_user};
 use crate::storage::{LastWrite, StateDirectory, Storage, StoredState};
-use crate::upgrade::{self, InheritedFromOldDaemon, OldDaemons, UpgradeLink, UpgradeMessage};
+use crate::upgrade::{
+    self, IncomingConnections, InheritedFromOldDaemon, UpgradeLink, UpgradeMessage,
+};
 use chinthe_config::identity::{Host as _, ThisHost};
 use chinthe_config::{self as config, Failure};
 use chinthe_core::round::ControlLoopRound;
@@ -116,9 +118,8 @@ fn run_daemon(
         prepare::load_start_configuration(options, &launcher, &mut inherited)?;
     let config = &valid.node.config;
     let files = valid.files;
-    let moved_sockets = inherited.predecessor.as_ref().and_then(|old| old.sockets);
-    if let Some(sockets) = moved_sockets {
-        upgrade::check_room_for_connections(sockets, config)?;
+    if let Some(old) = &inherited.predecessor {
+        upgrade::check_room_for_connections(old.sockets, config)?;
     }
     check_congestion_control(config)?;
     let user = find_user(config)?;
@@ -225,7 +226,6 @@ fn run_daemon(
             sockets: inherited.sockets,
             listeners,
             files,
-            has_connections_to_come: moved_sockets.is_some(),
             verdict: inherited
                 .predecessor
                 .map(|old| old.file)
@@ -235,7 +235,7 @@ fn run_daemon(
     // and `join` returns that error.
     let _ = start_driver.send((driver, inheritance));
     let end = thread.join().unwrap_or_else(|_| std::process::abort());
-    let end = end.unwrap_or_else(|error| DriverExit::Stopped(Some(error), OldDaemons::default()));
+    let end = end.unwrap_or_else(|error| DriverExit::Stopped(Some(error), None));
 
     let has_stopped = matches!(end, DriverExit::Stopped(..));
     // A new daemon writes only when this one has ceased to.
@@ -246,8 +246,8 @@ fn run_daemon(
         None
     };
     let outcome = match end {
-        DriverExit::Stopped(error, old_daemons) => {
-            drain_connections(&proxy, old_daemons);
+        DriverExit::Stopped(error, incoming) => {
+            drain_connections(&proxy, incoming);
             error.map_or(Ok(()), Err)
         }
         DriverExit::Replaced(replaced) => replaced.move_connections(&proxy),
@@ -269,12 +269,11 @@ fn run_daemon(
 }
 
 /// Closes the listeners, and waits up to `DRAIN_TIMEOUT` for the open connections to finish.
-fn drain_connections(proxy: &Proxy, mut old_daemons: OldDaemons) {
+fn drain_connections(proxy: &Proxy, mut incoming: Option<IncomingConnections>) {
     proxy.close_listeners();
-    old_daemons.close_udp_listeners();
     let deadline = clock::now() + DRAIN_TIMEOUT;
-    while clock::now() < deadline && proxy.counters().proxied() + old_daemons.count() > 0 {
-        old_daemons.poll(proxy, clock::now());
+    while clock::now() < deadline && (proxy.counters().proxied() > 0 || incoming.is_some()) {
+        incoming.take_if(|incoming| incoming.poll(proxy, clock::now()));
         std::thread::park_timeout(DRAIN_POLL);
     }
 }

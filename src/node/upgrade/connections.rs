@@ -53,7 +53,7 @@ pub(crate) struct IncomingConnections {
     paused_until: Option<Time>,
     /// The arguments of each `Proxy::abandon_connections` meanwhile. They also apply to the connections
     /// that arrive later.
-    pub(super) abandoned: BTreeSet<(Option<ServiceId>, Vec<IpAddr>)>,
+    pub(crate) abandoned: BTreeSet<(Option<ServiceId>, Vec<IpAddr>)>,
 }
 
 impl IncomingConnections {
@@ -83,22 +83,22 @@ impl IncomingConnections {
     }
 
     /// Begins the wait for the next batch.
-    pub(super) fn restart_timeout(&mut self, now: Time) {
+    pub(crate) fn restart_timeout(&mut self, now: Time) {
         self.paused_until = self.paused_until.and(Some(now + SILENCE_TIMEOUT));
     }
 
     /// Whether the proxy admits no client, and has only a part of the node's connections.
-    pub(super) fn is_proxy_paused(&self) -> bool {
+    pub(crate) fn is_proxy_paused(&self) -> bool {
         self.paused_until.is_some()
     }
 
     /// When [`poll`](Self::poll) has to run next.
-    pub(super) fn deadline(&self, now: Time) -> Option<Time> {
+    pub(crate) fn deadline(&self, now: Time) -> Option<Time> {
         self.is_proxy_paused().then_some(now + POLL_INTERVAL)
     }
 
     /// Returns whether all connections have arrived. The proxy then resumes. Never blocks.
-    pub(super) fn poll(&mut self, proxy: &Proxy, now: Time) -> bool {
+    pub(crate) fn poll(&mut self, proxy: &Proxy, now: Time) -> bool {
         let is_complete = loop {
             match self.progress.try_recv() {
                 Ok(()) => self.restart_timeout(now),

@@ -1,7 +1,6 @@
 //! The connection between an old daemon and a new one, and their messages.
 
 use std::io;
-use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::event::{PollFd, PollFlags};
@@ -31,9 +30,8 @@ pub(crate) struct Predecessor {
     /// will not take over.
     pub(crate) is_trial: bool,
     pub(crate) running: RunningNodeFacts,
-    /// The number of sockets that the open connections have. `None` from a daemon of 0.7.0, which keeps
-    /// its connections.
-    pub(crate) sockets: Option<usize>,
+    /// The number of sockets that the open connections have.
+    pub(crate) sockets: usize,
     #[serde(default)]
     pub(crate) file: FileVerdict,
 }
@@ -52,7 +50,7 @@ pub(crate) enum FileVerdict {
     Untried,
 }
 
-/// A message between the old and the new daemon, during an upgrade and afterwards.
+/// A message between the old and the new daemon, during an upgrade.
 /// [`crate::upgrade`] shows their order.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum UpgradeMessage {
@@ -85,15 +83,6 @@ pub(crate) enum UpgradeMessage {
     Running {
         has_forwarder: bool,
     },
-    /// To an old daemon of 0.7.0, in an attached memory file: the backends that may currently get new
-    /// connections, for each service.
-    Pools,
-    /// Orders an old daemon of 0.7.0 to cut the connections of clients that connected to these
-    /// addresses, which this machine no longer has.
-    Abandon(Vec<IpAddr>),
-    /// Orders an old daemon of 0.7.0 to close the UDP listeners that it has kept to send replies to its
-    /// clients.
-    CloseUdpListeners,
 }
 
 /// One end of the connection between an old daemon and a new one.
@@ -111,16 +100,6 @@ impl UpgradeLink {
     /// Sends a message to the other daemon. Never blocks: it fails if the socket is full.
     pub(crate) fn send(&self, message: &UpgradeMessage) -> io::Result<()> {
         self.send_until(message, None, Time::ZERO)
-    }
-
-    /// Sends the other daemon a message with `content` in an attached memory file, which can be
-    /// larger than a packet. Never blocks.
-    pub(super) fn send_with_memory_file(
-        &self,
-        message: &UpgradeMessage,
-        content: &impl Serialize,
-    ) -> io::Result<()> {
-        self.send_until(message, Some(to_memory_file(content)?.as_fd()), Time::ZERO)
     }
 
     pub(crate) fn send_until(

@@ -15,8 +15,7 @@
 //! The new daemon sends nothing to the network before `Accepted`. If it fails until then, the old
 //! one continues. The other nodes see the same incarnation, terms and grants before and after.
 //!
-//! The connections move only after `Running`, in small batches; `chinthe_proxy` describes that. A daemon
-//! of 0.7.0 keeps its connections instead (`old_daemons`).
+//! The connections move only after `Running`, in small batches; `chinthe_proxy` describes that.
 //!
 //! Between its `State` and the answer, the old daemon must decide nothing: the state would be out
 //! of date, and both daemons would use the same sequence numbers. So an offer lasts only some
@@ -30,7 +29,6 @@ mod attempt;
 mod connections;
 mod inherited;
 mod link;
-mod old_daemons;
 mod sockets;
 
 use std::io;
@@ -45,7 +43,6 @@ pub(crate) use self::connections::{
 };
 pub(crate) use self::inherited::InheritedFromOldDaemon;
 pub(crate) use self::link::{FileVerdict, Predecessor, UpgradeLink, UpgradeMessage};
-pub(crate) use self::old_daemons::OldDaemons;
 pub(crate) use self::sockets::{HandoverSockets, SocketPurpose};
 
 /// How long a new daemon may take to become ready in an upgrade. This is shorter than the time that

@@ -24,9 +24,6 @@ pub(crate) enum SocketPurpose {
     /// The abstract Unix socket whose name reserves the daemon's instance number, which
     /// distinguishes the daemons in one network namespace.
     Instance,
-    /// The connection to a daemon of 0.7.0 that an earlier upgrade has replaced, and that still
-    /// finishes its client connections.
-    OldDaemon,
     /// The netlink socket that owns the spare nftables tables of the guard or forwarder process.
     /// These copies of the process's rules stay in force as long as the socket is open.
     SpareOwner(Role),

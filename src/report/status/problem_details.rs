@@ -107,8 +107,6 @@ pub enum Unusable {
     DrainedByCheck,
     /// The backend still counts as up, but has failed its last health check.
     FailedCheck,
-    /// The backend has lately been at its `max_connections`. Only nodes of version 0.7.0 send this.
-    Full,
     /// The backend counts as up, but clients' connections to it have lately failed.
     Refuses,
     /// The backend counts as up, and no client's connection to it has failed: none was sent there.

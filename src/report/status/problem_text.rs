@@ -150,7 +150,6 @@ mod tests {
             backends: Excerpt::from_iter([("web1".into(), why)]),
             is_silent: false,
         };
-        assert!(hint(unserved(Unusable::Full)).contains("`max_connections`"));
         assert!(hint(unserved(Unusable::Down)).starts_with("repair"));
         let down = |is_reached_elsewhere| Problem::BackendDown {
             backend: BackendName {

@@ -107,7 +107,7 @@ impl Record {
     }
 
     /// Removes the address of a client, and the reason of its block, which may repeat it.
-    pub fn hide_client(&mut self) {
+    pub(crate) fn hide_client(&mut self) {
         if self.name().starts_with(BLOCKS) {
             self.fields.insert("client".into(), "a client".into());
             self.fields.shift_remove("reason");

@@ -40,7 +40,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(events_continue_through_two_upgrades).long(),
     test_fn!(a_long_interval_keeps_vip_and_connections).long(),
     test_fn!(a_rolling_upgrade_from_the_previous_release_loses_nothing).long(),
-    test_fn!(a_majority_keeps_its_vip_in_a_rolling_upgrade_that_raises_hang_timeout).long(),
+    test_fn!(a_majority_keeps_its_vip_in_a_rolling_upgrade).long(),
     test_fn!(a_backup_removes_no_port_while_the_holder_has_the_previous_release).long(),
     test_fn!(an_upgrade_from_the_previous_release_applies_only_an_accepted_file).long(),
 ];
@@ -583,11 +583,8 @@ fn a_rolling_upgrade_from_the_previous_release_loses_nothing(sandbox: Sandbox) -
     upgrade_from_previous_release(sandbox, Duration::ZERO, |file| file)
 }
 
-/// With a notify command, the default of `hang_timeout` is 2 s in 0.7.0, and 3 s in this version.
-/// The grants of a majority last that long, so each mix of versions has to outlast several of them.
-fn a_majority_keeps_its_vip_in_a_rolling_upgrade_that_raises_hang_timeout(
-    sandbox: Sandbox,
-) -> Outcome {
+/// The grants of a majority last 3 s here, so each mix of versions has to outlast several of them.
+fn a_majority_keeps_its_vip_in_a_rolling_upgrade(sandbox: Sandbox) -> Outcome {
     upgrade_from_previous_release(sandbox, Duration::from_secs(7), |file| {
         assert!(!file.contains("hang_timeout") && !file.contains("dead_interval"));
         file.with_options("cluster", "quorum = 'majority'")

@@ -261,20 +261,14 @@ impl Override {
 
     /// Takes from another `copy` of the same override what that one has more exactly. Returns whether
     /// anything has changed.
-    fn complete_from(&mut self, copy: Self) -> bool {
+    fn complete_from(&mut self, copy: &Self) -> bool {
         // Of two estimates neither counts, so one wrong clock changes nothing on the other nodes.
         let has_better_expiry = self.is_expiry_estimated && !copy.is_expiry_estimated;
         if has_better_expiry {
             self.expires_at = copy.expires_at;
             self.is_expiry_estimated = false;
         }
-        // A node of version 0.7.0 passes an override on without these three fields.
-        let has_author = self.author.is_empty() && !copy.author.is_empty();
-        if has_author {
-            (self.author, self.reason) = (copy.author, copy.reason);
-            self.close_after = copy.close_after;
-        }
-        has_better_expiry || has_author
+        has_better_expiry
     }
 
     /// Whether the entry is a tombstone: it was not set by an operator, and only ends an override

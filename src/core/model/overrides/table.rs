@@ -63,7 +63,7 @@ impl Overrides {
         if let Some(known) = self.entries.get_mut(&key)
             && known.stamp == entry.stamp
         {
-            return known.complete_from(entry);
+            return known.complete_from(&entry);
         }
         let is_replaced =
             (self.deciding(&key.0, kind)).is_some_and(|(_, known)| known.stamp > entry.stamp);

@@ -306,17 +306,6 @@ fn an_exact_expiry_corrects_an_estimate_and_another_estimate_does_not() {
     }
 }
 
-#[test]
-fn an_override_keeps_all_its_fields_whichever_copy_arrives_first() {
-    let plain = (web1(), set_state(Drain, 1, 1));
-    let mut whole = plain.clone();
-    (whole.1.author, whole.1.reason) = ("alice".into(), "restore".into());
-    whole.1.close_after = Some(MINUTE);
-    let expected = table([whole.clone()]);
-    assert_eq!(table([plain.clone(), whole.clone()]), expected);
-    assert_eq!(table([whole, plain]), expected);
-}
-
 proptest! {
     #[test]
     fn nodes_that_have_received_the_same_overrides_agree(

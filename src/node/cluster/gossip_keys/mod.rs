@@ -2,7 +2,7 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `st` | `running` or `left`; version 0.7.0 has `up` while it runs |
+//! | `st` | `running` or `left` |
 //! | `addr` | address of the admin server, if other nodes can reach it |
 //! | `cfg` | first 16 digits of the configuration's digest |
 //! | `chk` | results of the `[[check]]` commands: one letter for each check, `?`, `U` or `D` |
@@ -21,7 +21,6 @@
 //! | `work/N` | the id of each service and backend that has connections, with the open ones and their total |
 //! | `ov/N` | an operator override, with its target |
 //! | `ovs` | the digest of all `ov/N`, and which overrides this node has ever had |
-//! | `adm/N` | an override for version 0.7.0 |
 //!
 //! The values from `num` on are JSON, or empty if there is none any more. The letters are not, because
 //! those of 10,000 backends have to fit into one value. They are only read by a node with the same
@@ -55,8 +54,7 @@ pub(crate) use self::member::{
     parse_events_fingerprint, parse_member_gossip, parse_secret_ids, secret_ids_gossip_value,
 };
 pub(crate) use self::overrides::{
-    MAX_WEIGHTS_IN_0_7, OverridePublisher, OverrideReader, has_version_0_7, is_known_to_0_7,
-    is_valid_history, is_valid_override,
+    OverridePublisher, OverrideReader, is_valid_history, is_valid_override,
 };
 pub(crate) use self::problems::{parse_problems, problem_gossip_values};
 pub(crate) use self::reload::{
@@ -121,7 +119,7 @@ mod tests {
                 now: Time::from_nanos(5_000_000_000),
                 ahead: &BTreeMap::new(),
             };
-            let overrides = ["adm/0", "ov/0", "ovs"].map(|key| (key.to_owned(), value.clone()));
+            let overrides = ["ov/0", "ovs"].map(|key| (key.to_owned(), value.clone()));
             for values in [overrides.into(), values.clone()] {
                 let _ = OverrideReader::default().read(MemberId(1), &Arc::new(values), clocks);
             }

@@ -65,10 +65,6 @@ fn spawn_upgrade_thread(
     )?;
     driver.guard.copy_sockets(&mut sockets)?;
     driver.services.forwarding.copy_sockets(&mut sockets)?;
-    driver
-        .services
-        .old_daemons
-        .copy_link_sockets(&mut sockets)?;
     let predecessor = Predecessor {
         message_version: message::VERSION,
         node: driver.node.identity.name.clone(),
@@ -81,7 +77,7 @@ fn spawn_upgrade_thread(
             .map(|listener| listener.port),
         is_trial: matches!(reason, NewDaemonReason::Trial(_)),
         running: RunningNodeFacts::new(&driver.node, Ports::new(), driver.running_voters()),
-        sockets: Some(driver.services.proxy.count_sockets()),
+        sockets: driver.services.proxy.count_sockets(),
         file: match reason {
             NewDaemonReason::Replace { file, .. } => file.clone(),
             NewDaemonReason::Trial(_) => FileVerdict::Accepted,
@@ -180,7 +176,7 @@ fn reason_to_wait(driver: &Driver, now: Time) -> Option<Failure> {
             "a command still waits until all nodes have its override",
             "try again when it has ended",
         ))
-    } else if driver.services.old_daemons.are_connections_on_their_way() {
+    } else if driver.services.incoming.is_some() {
         Some(Failure::new(
             "the connections of the last upgrade are still moving",
             "try again when its old daemon has ended",

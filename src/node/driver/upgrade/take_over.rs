@@ -8,8 +8,7 @@ use super::{UpgradeState, send_sighup_to_self};
 use crate::driver::Driver;
 use crate::setup::listeners::OpenedListeners;
 use crate::upgrade::{
-    FileVerdict, HandoverSockets, IncomingConnections, PREPARE_TIMEOUT, SocketPurpose, UpgradeLink,
-    UpgradeMessage,
+    FileVerdict, HandoverSockets, IncomingConnections, PREPARE_TIMEOUT, UpgradeLink, UpgradeMessage,
 };
 use chinthe_config::{Failure, Transport};
 use chinthe_core::Time;
@@ -28,8 +27,6 @@ pub(crate) struct Inheritance {
     pub(crate) sockets: HandoverSockets,
     pub(crate) listeners: OpenedListeners,
     pub(crate) files: FilesDigest,
-    /// False if the old daemon has version 0.7.0, and keeps its connections.
-    pub(crate) has_connections_to_come: bool,
     /// `Accepted` if this daemon has started with the files on disk.
     pub(crate) verdict: FileVerdict,
 }
@@ -45,12 +42,9 @@ pub(in crate::driver) fn take_over_from_old_daemon(
         mut sockets,
         listeners,
         files,
-        has_connections_to_come,
         verdict,
     } = inheritance;
-    let incoming = has_connections_to_come
-        .then(|| IncomingConnections::prepare(&driver.services.proxy))
-        .transpose()?;
+    let incoming = IncomingConnections::prepare(&driver.services.proxy)?;
     let mut state = await_state(&mut link, &driver.node.digest)?;
 
     // The old daemon has stopped its work, so there is no way back from here.
@@ -64,7 +58,7 @@ pub(in crate::driver) fn take_over_from_old_daemon(
     report_upgrade(driver, &state, &verdict);
     driver.publish_snapshot();
     driver.admin.pause.send_replace(false);
-    take_connections(driver, link, incoming, &mut sockets, has_forwarder);
+    take_connections(driver, &link, incoming, has_forwarder);
     driver
         .services
         .abandon_connections_to_removed_vips(state.vip_addresses, &driver.node);
@@ -195,36 +189,21 @@ fn report_upgrade(driver: &mut Driver, state: &UpgradeState, verdict: &FileVerdi
     }
 }
 
-/// Tells the old daemon that this one runs, and so lets it send its connections. Without `incoming`,
-/// it has version 0.7.0, and finishes them itself.
+/// Tells the old daemon that this one runs, and so lets it send its connections.
 fn take_connections(
     driver: &mut Driver,
-    link: UpgradeLink,
-    incoming: Option<(IncomingConnections, OwnedFd)>,
-    sockets: &mut HandoverSockets,
+    link: &UpgradeLink,
+    (mut incoming, socket): (IncomingConnections, OwnedFd),
     has_forwarder: bool,
 ) {
-    let socket = incoming.as_ref().map(|(_, socket)| socket.as_fd());
     // The send fails only if the old daemon was killed.
     let _ = link.send_until(
         &UpgradeMessage::Running { has_forwarder },
-        socket,
+        Some(socket.as_fd()),
         Time::ZERO,
     );
-    let old_daemons = &mut driver.services.old_daemons;
-    match incoming {
-        Some((incoming, _)) => old_daemons.await_connections(incoming, clock::now()),
-        None => old_daemons.add(link),
-    }
-    while let Some(socket) = sockets.take(&SocketPurpose::OldDaemon) {
-        old_daemons.add(UpgradeLink::new(socket));
-    }
+    incoming.restart_timeout(clock::now());
+    driver.services.incoming = Some(incoming);
     driver.services.has_outdated_pools = true;
     driver.services.has_outdated_shares = true;
-    if sockets
-        .iter()
-        .any(|(purpose, _)| matches!(purpose, SocketPurpose::Service(Transport::Udp, _)))
-    {
-        driver.services.old_daemons.close_udp_listeners();
-    }
 }

@@ -103,7 +103,6 @@ impl Timeline {
                 address: entry.address,
                 fingerprint: gossip_keys::parse_events_fingerprint(&entry.values)?,
                 is_live: entry.live,
-                has_version_0_7: gossip_keys::has_version_0_7(&entry.values),
             })
         });
         self.peers.send_replace(peers.collect());
@@ -180,10 +179,6 @@ impl TimelineTask {
         self.compensate_clock_step();
         // The clock may have been set back while the event was in the queue.
         record.at = record.at.min(Timestamp::now());
-        // Version 0.7.0 would show the address to all readers.
-        if self.peers.borrow().iter().any(|peer| peer.has_version_0_7) {
-            record.hide_client();
-        }
         self.replica.add_own_event(record);
     }
 

@@ -57,7 +57,6 @@ pub(crate) struct EventSyncPeer {
     pub(crate) fingerprint: u64,
     /// Whether gossip has received heartbeats of the member lately.
     pub(crate) is_live: bool,
-    pub(crate) has_version_0_7: bool,
 }
 
 pub(super) struct EventLogReplica {

@@ -388,10 +388,6 @@ pub(super) fn describe_unusable(why: Unusable) -> (&'static str, &'static str) {
             "has failed its last health check",
             "look at the backend, and at the firewalls on the way to it",
         ),
-        Unusable::Full => (
-            "has as many connections as its `max_connections` allows",
-            "raise the backend's `max_connections`, or add a backend",
-        ),
         Unusable::Refuses => (
             "does not accept connections",
             "start the program at the port in the backend's `address`; with a health `check` of that port, chinthe would mark the backend as down and use the others",

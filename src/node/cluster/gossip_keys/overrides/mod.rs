@@ -3,14 +3,10 @@
 //! Gossip can deliver a large table in parts. The summary has a digest of all entries, by which a
 //! reader knows that it has the whole table. Only then does the summary's history count.
 
-mod previous_version;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-
-pub(crate) use self::previous_version::{MAX_WEIGHTS_IN_0_7, has_version_0_7, is_known_to_0_7};
 
 use super::encoding::{parse_json_value, to_escaped_json, values_with_prefix};
 use crate::cluster::clock_offsets::ClusterClocks;
@@ -43,7 +39,6 @@ struct Summary {
 #[derive(Default)]
 pub(crate) struct OverridePublisher {
     table: Slots,
-    for_previous_version: Slots,
 }
 
 /// The published entries, each with the number N of its key. An entry keeps its number, so that gossip
@@ -74,11 +69,6 @@ impl OverridePublisher {
             history: overrides.history().clone(),
         };
         values.push((SUMMARY.to_owned(), to_escaped_json(&summary)));
-        values.extend(self.for_previous_version.assign(
-            previous_version::ENTRY,
-            previous_version::select(overrides, now),
-            previous_version::encode,
-        ));
         values
     }
 
@@ -169,12 +159,6 @@ impl OverrideReader {
         let before = std::mem::replace(&mut self.values, Arc::clone(values));
         let is_changed = |key: &String, value: &String| before.get(key) != Some(value);
         let mut overrides = Vec::new();
-        if has_version_0_7(values) || !values.contains_key(SUMMARY) {
-            let changed = values_with_prefix(values, previous_version::ENTRY)
-                .filter(|(key, value)| is_changed(key, value));
-            overrides
-                .extend(changed.filter_map(|(_, value)| previous_version::parse(value, clocks)));
-        }
         let wall_clock = clocks.wall.saturating_add_signed(ahead.unwrap_or(0));
         self.entries
             .retain(|key, _| values.get(key).is_some_and(|value| !value.is_empty()));

@@ -5,7 +5,6 @@ use std::time::Duration;
 use super::*;
 use chinthe_core::AdminState::{Drain, Maint, Ready};
 use chinthe_core::MAX_OVERRIDES;
-use chinthe_peers::gossip::STATE;
 
 const HA2: MemberId = MemberId(0xabc);
 const CLOCKS: ClusterClocks<'static> = ClusterClocks {
@@ -151,78 +150,6 @@ fn an_override_lasts_equally_long_on_nodes_whose_clocks_differ_or_step() {
 }
 
 #[test]
-fn version_0_7_gets_at_most_100_keys_and_has_room_for_a_drain_and_its_end() {
-    let mut node = Publishing::default();
-    for number in 0..MAX_OVERRIDES {
-        let weight = OverrideValue::Weight((number % 2 == 0).then_some(5));
-        node.set(backend(&format!("b{number}")), entry(weight, None));
-    }
-    for state in [Drain, Ready] {
-        node.set(
-            parse_node("ha1").unwrap(),
-            entry(OverrideValue::State(state), None),
-        );
-        node.publish(CLOCKS.wall);
-        let mut old = node.values.clone();
-        old.retain(|key, _| key.starts_with("adm/"));
-        assert_eq!(old.len(), 100);
-        old.insert(STATE.into(), "up".into());
-        let (received, is_whole) = read(&mut OverrideReader::default(), &old, CLOCKS);
-        let values: Vec<_> = received.iter().map(|(_, entry)| entry.value).collect();
-        assert!(!is_whole && values.contains(&OverrideValue::State(state)));
-        let weights = values
-            .iter()
-            .filter(|value| **value == OverrideValue::Weight(Some(5)));
-        assert_eq!(weights.count(), MAX_WEIGHTS_IN_0_7);
-    }
-}
-
-#[test]
-fn an_override_for_version_0_7_has_the_stored_text_and_parses_to_the_same_override() {
-    let mut stored = include_str!("../../../../../tests/versions/0.7.0/overrides.txt").lines();
-    let everywhere = parse_backend("*/web1").unwrap();
-    let vip = parse_vip("vi_1").unwrap();
-    let clocks = ClusterClocks {
-        wall: CLOCKS.wall - 3_600_000,
-        ahead: &[(HA2, 3_600_000)].into(),
-        ..CLOCKS
-    };
-    for (target, value, lasting_ms) in [
-        (backend("web1"), OverrideValue::State(Drain), None),
-        (
-            everywhere.clone(),
-            OverrideValue::State(Maint),
-            Some(1_800_000),
-        ),
-        (
-            parse_node("ha1").unwrap(),
-            OverrideValue::State(Ready),
-            None,
-        ),
-        (backend("web1"), OverrideValue::Weight(Some(256)), None),
-        (everywhere, OverrideValue::Weight(None), None),
-        (
-            vip.clone(),
-            OverrideValue::Holder(Some(MemberId(7))),
-            Some(1),
-        ),
-        (vip, OverrideValue::Holder(None), None),
-    ] {
-        let entry = entry(value, lasting_ms);
-        let with_author = Override {
-            author: "alice".into(),
-            ..entry.clone()
-        };
-        let text = previous_version::encode(&target, &with_author);
-        assert_eq!(Some(&*text), stored.next());
-        assert_eq!(
-            previous_version::parse(&text, clocks),
-            Some((target, entry))
-        );
-    }
-}
-
-#[test]
 fn the_stored_table_is_read_and_written() {
     let block = parse_client("2001:db8::/32", Some("myweb")).unwrap();
     let mut node = Publishing::default();
@@ -258,8 +185,6 @@ fn the_stored_table_is_read_and_written() {
         node.set(target, entry);
     }
     node.publish(CLOCKS.wall);
-    node.values
-        .retain(|key, _| !key.starts_with(previous_version::ENTRY));
     let lines = node
         .values
         .iter()
@@ -278,13 +203,10 @@ fn invalid_overrides_are_ignored() {
     let count = |target: &str, value: &str, stamp: u64| {
         let entry =
             format!(r#"{{"value":{value},"stamp":{{"milliseconds":{stamp},"writer":10}}}}"#);
-        let values = [
-            ("adm/0".into(), format!("[{target},{entry}]")),
-            (
-                "ov/0".into(),
-                format!(r#"{{"target":{target},"entry":{entry}}}"#),
-            ),
-        ];
+        let values = [(
+            "ov/0".into(),
+            format!(r#"{{"target":{target},"entry":{entry}}}"#),
+        )];
         read(&mut OverrideReader::default(), &values.into(), CLOCKS)
             .0
             .len()
@@ -292,7 +214,7 @@ fn invalid_overrides_are_ignored() {
     let node = r#"{"Node":{"node":"ha1"}}"#;
     let backend = r#"{"Backend":{"service":"a","backend":"b"}}"#;
     let drain = r#"{"State":"drain"}"#;
-    assert_eq!(count(node, drain, 5), 2);
+    assert_eq!(count(node, drain, 5), 1);
     for (target, value, stamp) in [
         (node, r#"{"State":"sleep"}"#, 5),
         (node, r#"{"Weight":5}"#, 5),

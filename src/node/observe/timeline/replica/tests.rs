@@ -95,7 +95,6 @@ impl Cluster {
             let peers = running
                 .iter()
                 .map(|index| EventSyncPeer {
-                    has_version_0_7: false,
                     address: address(*index),
                     fingerprint: self.nodes[*index].replica.fingerprint(),
                     is_live: true,
