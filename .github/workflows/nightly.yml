@@ -14,6 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
+        # The parts of `tests/run --all` that ci.yml lacks, side by side, and then the largest cluster and fresh seeds.
         mode: [--search, --long, --package, --recipes, --kernels, --scale, --fresh beside_haproxy 1000, --fresh status 100]
     uses: ./.github/workflows/tests.yml
     with:
