@@ -27,7 +27,7 @@
 //! | `connection_probes` | when TCP looks for dead connections |
 //! | `path_check_plan` | which path checks this node runs, and how often |
 //! | `waiting_clients` | the resets for the clients of a dead node |
-//! | `overrides` | when the operators' overrides apply, when one ends, and which nodes have them |
+//! | `overrides` | when the operators' overrides apply, and when one ends |
 //! | `reload_outlook` | whether a reload would cause an outage |
 //! | `forwarder_watchdog` | when a forwarder without heartbeats counts as hung |
 //! | `control` | [`Core`], the steps of a round, the supervision of the guard, `notify`, the state for a new daemon |

@@ -263,7 +263,6 @@ impl Values<'_> {
                 entry: self.read()?,
             },
             Kind::OverrideTable => Input::OverrideTable {
-                member,
                 history: self.read()?,
                 stamps: self.read()?,
             },

@@ -4,6 +4,7 @@
 //! runs all of them for a moment; `tests/README.md` has the command for a long run with
 //! `cargo fuzz`.
 
+mod cluster;
 mod inputs;
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -33,6 +34,7 @@ pub const TARGETS: &[&str] = &[
     "core",
     "gossip",
     "gossip_values",
+    "endpoint",
     "replication",
     "health",
     "admin",
@@ -64,7 +66,8 @@ pub fn run(target: &str, data: &[u8]) {
             let _ = (arp::read(data), ndp::read(data, Mac::default()));
         }
         "gossip" => peers::gossip::fuzz(data),
-        "gossip_values" => node::fuzz_gossip_values(&text(data), &EXAMPLE),
+        "gossip_values" => cluster::read_values(&text(data)),
+        "endpoint" => cluster::receive_messages(data),
         "replication" => forwarding::fuzz(data),
         "health" => health::fuzz(data),
         "admin" => admin::fuzz(data),
@@ -81,6 +84,7 @@ pub fn examples(target: &str) -> Vec<Vec<u8>> {
     match target {
         "config" => vec![config::example().into_bytes()],
         "core" => vec![(0..=255).collect(), inputs::start()],
+        "endpoint" => vec![cluster::MESSAGES.into()],
         "message" => {
             let mut core = example_core(1);
             let advertisement = core.build_extra_advertisement(START);

@@ -56,7 +56,7 @@ mod driver;
 
 mod start;
 
-pub use self::cluster::gossip_keys::fuzz_gossip_values;
+pub use self::cluster::problems::parse_problems;
 pub use self::setup::errors::RunError;
 pub use self::setup::kernel::KernelFeature;
 pub use self::setup::settings::core_settings;

@@ -218,12 +218,8 @@ impl Run {
         for _ in 0..steps {
             self.step();
             let disk = self.world.machines[machine].disk.as_ref();
-            let core = self.core(machine).expect("it runs");
             command.has_succeeded = disk.is_some_and(|disk| disk.history.has_seen(stamp))
-                && core
-                    .members_without_override(stamp, self.world.local(machine))
-                    .next()
-                    .is_none();
+                && !self.world.awaits_confirmation(machine);
             if command.has_succeeded {
                 command.known_to.insert(machine);
                 break;

@@ -48,7 +48,6 @@ pub enum Input {
     },
     /// All entries of a member's table of overrides have been recorded. They have these `stamps`.
     OverrideTable {
-        member: MemberId,
         history: OverrideHistory,
         stamps: BTreeSet<OverrideStamp>,
     },

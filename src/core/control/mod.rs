@@ -162,11 +162,9 @@ impl Core {
             Input::Override { target, entry } => {
                 self.overrides.record(target, entry, node, effects);
             }
-            Input::OverrideTable {
-                member,
-                history,
-                stamps,
-            } => (self.overrides).record_table_of(member, history, &stamps, node, effects),
+            Input::OverrideTable { history, stamps } => {
+                (self.overrides).record_table(&history, &stamps, node, effects);
+            }
             Input::BackendLoads(loads) => {
                 self.limits.record_loads(&loads);
                 node.services.record_waiting_clients(&loads, effects);
@@ -412,19 +410,6 @@ impl Core {
         )
     }
 
-    /// The running members that have not confirmed the override with this stamp, which this node has
-    /// written.
-    pub fn members_without_override(
-        &self,
-        stamp: OverrideStamp,
-        now: Time,
-    ) -> impl Iterator<Item = &Member> {
-        let running = self.members().alive_or_suspect(now);
-        running
-            .filter(move |(id, _)| !self.overrides.is_confirmed_by(*id, stamp))
-            .map(|(_, member)| member)
-    }
-
     /// Whether a requested stop is complete, so that the process can end: every VIP is released,
     /// and the running members have acknowledged the resignations.
     pub fn is_stopped(&self) -> bool {
@@ -454,6 +439,11 @@ impl Core {
     /// Whether this node is ready, and its timers.
     pub fn node(&self) -> NodeObservation {
         self.node.observe()
+    }
+
+    /// The settings in force.
+    pub fn settings(&self) -> &Settings {
+        &self.node.settings
     }
 
     /// The VIPs.

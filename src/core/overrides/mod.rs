@@ -1,11 +1,10 @@
-//! The effect of the operators' overrides on this node: when they are applied, when one ends, and
-//! which nodes have them.
+//! The effect of the operators' overrides on this node: when they are applied, and when one ends.
 
 mod client_orders;
 mod orphans;
 mod restored;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
@@ -37,8 +36,6 @@ pub(crate) struct OverrideSchedule {
     restored: RestoredOverrides,
     /// The time of the first override that an operator has set on this daemon.
     first_command: Option<u64>,
-    /// The history of each member's latest whole table.
-    histories: BTreeMap<MemberId, OverrideHistory>,
 }
 
 /// What a new daemon inherits besides the overrides themselves.
@@ -102,29 +99,17 @@ impl OverrideSchedule {
     }
 
     /// Records that all entries of a member's table have arrived, which have these `stamps`.
-    pub(crate) fn record_table_of(
+    pub(crate) fn record_table(
         &mut self,
-        member: MemberId,
-        history: OverrideHistory,
+        history: &OverrideHistory,
         stamps: &BTreeSet<OverrideStamp>,
         node: &mut NodeState,
         effects: &mut Effects,
     ) {
-        if node.overrides.merge_history(&history, stamps) {
+        if node.overrides.merge_history(history, stamps) {
             self.make_due();
             effects.push(Output::OverridesChanged { command: None });
         }
-        // A table can arrive before the first advertisement of its member.
-        if self.histories.len() > 2 * node.members.iter().len() + 64 {
-            self.histories
-                .retain(|id, _| node.members.get(*id).is_some());
-        }
-        self.histories.insert(member, history);
-    }
-
-    /// Whether `member` has applied the override with this stamp, or a later one that replaces it.
-    pub(crate) fn is_confirmed_by(&self, member: MemberId, stamp: OverrideStamp) -> bool {
-        (self.histories.get(&member)).is_some_and(|history| history.has_seen(stamp))
     }
 
     /// Fills the empty table of a starting node from its disk.

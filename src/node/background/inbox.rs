@@ -13,6 +13,7 @@ use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
 use crate::background::preparation::{PreparedReload, RunningNodeReply};
+use crate::cluster::link::LinkReport;
 use crate::cluster::reload_messages::ClusterReloadView;
 use crate::trial::Baseline;
 use crate::upgrade::{NewDaemonReason, Requester};
@@ -41,6 +42,7 @@ pub(crate) enum DriverNotification {
     Health(HealthReport),
     Proxy(ProxyReport),
     Gossip(gossip::Report),
+    Link(LinkReport),
     /// The result of the DNS lookup of a seed's host name.
     Seed {
         name: String,

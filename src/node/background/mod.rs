@@ -1,5 +1,5 @@
 //! The background thread. It runs the admin server, the search for problems to show in the status,
-//! the cluster's timeline of events, the questions about clients, the signal handlers, the checks of a reload, and the DNS
+//! the cluster's endpoint, the answers about clients, the signal handlers, the checks of a reload, and the DNS
 //! lookups of the seeds (the configured addresses of other nodes).
 //!
 //! The driver never waits for this thread.
@@ -97,7 +97,7 @@ pub(super) struct BackgroundTaskInputs {
     pub(super) restored: Option<FilesDigest>,
     pub(super) admin: admin::Listeners,
     pub(super) sources: admin::Sources,
-    pub(super) exchange_events: Pin<Box<dyn Future<Output = ()> + Send>>,
+    pub(super) run_link: Pin<Box<dyn Future<Output = ()> + Send>>,
     pub(super) answer_questions: Pin<Box<dyn Future<Output = ()> + Send>>,
     pub(super) observer: Arc<StatusObserver>,
     /// Receives each new summary of the status, for the status line of systemd.
@@ -131,7 +131,7 @@ impl BackgroundThread {
                     let cluster_reload = ClusterReload::new(&reloads);
                     let all = async {
                         tokio::join!(
-                            tasks.exchange_events,
+                            tasks.run_link,
                             tasks.answer_questions,
                             serve_admin(tasks.admin, tasks.sources),
                             tasks

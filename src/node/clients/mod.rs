@@ -1,43 +1,37 @@
 //! The clients of the whole cluster. When an operator asks, this node asks all others, and merges the
 //! answers. No decision of the core depends on them.
-//!
-//! ```text
-//!   admin server ──> ClusterClients ──┬──> answers ──> this node's proxy
-//!                                     └──> exchange ──(sealed channel)──> exchange ──> answers ──> proxy
-//! ```
 
 mod answers;
-mod exchange;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tokio::sync::mpsc;
-use tokio::task::JoinSet;
-
-pub(crate) use self::exchange::{Exchange, Received};
+use tokio::task::{JoinSet, spawn_blocking};
 
 use self::answers::{Answer, Question};
 use crate::cluster::connections;
+use crate::cluster::link::ClusterLink;
 use crate::observe::observer::StatusObserver;
 use crate::observe::publisher::Published;
 use crate::setup::errors::find_name;
+use chinthe_cluster::{NoAnswer, Subject};
 use chinthe_config::{Config, Failure, IpNet, Service, is_admitted};
-use chinthe_report::admin::{Listed, OverrideRefused, network_text};
+use chinthe_report::admin::{Listed, OverrideRefused, QUESTION_TIMEOUT, network_text};
 use chinthe_report::status::{
     ClientFilter, ClientList, ConnectionList, MissingNode, list, peer_from_config_entry,
 };
 
 /// A list has this many addresses of each service in each respect.
 const LISTED_CLIENTS: usize = 20;
+/// The most answers that a node makes at a time.
+const MAX_IN_WORK: usize = 4;
 
 /// Asks all nodes about their clients, and answers their questions.
 #[derive(Clone)]
 pub(crate) struct ClusterClients {
     pub(crate) observer: Arc<StatusObserver>,
-    pub(crate) exchange: Arc<Exchange>,
+    pub(crate) link: ClusterLink,
 }
 
 /// What the nodes have replied to one question.
@@ -50,15 +44,20 @@ struct Replies {
 }
 
 impl ClusterClients {
-    /// Answers the other nodes, and receives their answers.
-    pub(crate) async fn serve(self, messages: mpsc::Receiver<Received>) {
-        let observer = Arc::clone(&self.observer);
-        let answer = move |question: &[u8]| {
-            let question = serde_json::from_slice(question).ok();
-            let answer = question.and_then(|question| own_answer(&observer, &question));
-            serde_json::to_vec(&answer).expect("text and numbers can be written as JSON")
-        };
-        self.exchange.serve(messages, answer).await;
+    /// Answers the other nodes.
+    pub(crate) async fn serve(self) {
+        let mut questions = self.link.questions(Subject::Clients);
+        let mut in_work = JoinSet::new();
+        while let Some(question) = questions.recv().await {
+            let observer = Arc::clone(&self.observer);
+            in_work.spawn_blocking(move || {
+                let answer = question.read().and_then(|one| own_answer(&observer, &one));
+                question.answer(&answer);
+            });
+            if in_work.len() >= MAX_IN_WORK {
+                in_work.join_next().await;
+            }
+        }
     }
 
     pub(crate) async fn connections(self, filter: ClientFilter) -> Listed<ConnectionList> {
@@ -259,47 +258,34 @@ impl ClusterClients {
             return replies;
         };
         let is_selected = |name: &str| only.is_none_or(|only| only == name);
-        let bytes: Arc<[u8]> = serde_json::to_vec(&question)
-            .expect("a question can be written as JSON")
-            .into();
-        let room = Arc::new(AtomicUsize::new(exchange::MAX_BYTES));
-        let mut asked = JoinSet::new();
-        for (node, address) in other_nodes(&latest).filter(|(name, _)| is_selected(name)) {
-            let address = match address {
-                Ok(address) => address,
-                Err(reason) => {
-                    replies.missing.push(MissingNode {
-                        node,
-                        reason: reason.into(),
-                    });
-                    continue;
-                }
-            };
-            let (exchange, bytes, room) = (
-                Arc::clone(&self.exchange),
-                Arc::clone(&bytes),
-                Arc::clone(&room),
-            );
-            asked.spawn(async move {
-                let answer = exchange.ask(address, &bytes, &room).await;
-                (
-                    node,
-                    answer.map(|json| serde_json::from_slice(&json).ok().flatten()),
-                )
-            });
+        let selected = other_nodes(&latest).filter(|(name, _)| is_selected(name));
+        let (running, absent): (Vec<_>, Vec<_>) = selected.partition(|(_, is_running)| *is_running);
+        replies
+            .missing
+            .extend(absent.into_iter().map(|(node, _)| MissingNode {
+                node,
+                reason: NoAnswer::Unreachable.to_string(),
+            }));
+        let name = &latest.snapshot.node.identity.name;
+        let (observer, own_question) = (Arc::clone(&self.observer), question.clone());
+        let own =
+            is_selected(name).then(|| spawn_blocking(move || own_answer(&observer, &own_question)));
+        let running = running.into_iter().map(|(name, _)| name).collect();
+        let mut answers = (self.link)
+            .ask(Subject::Clients, &question, running, QUESTION_TIMEOUT)
+            .await;
+        if let Some(own) = own {
+            answers.insert(name.clone(), Ok(own.await.ok().flatten()));
         }
-        let own = latest.snapshot.node.identity.name.clone();
-        if is_selected(&own) {
-            let observer = Arc::clone(&self.observer);
-            asked.spawn_blocking(move || (own, Ok(own_answer(&observer, &question))));
-        }
-        for (node, answer) in asked.join_all().await {
+        for (node, answer) in answers {
             let reason = match answer {
                 Ok(Some(answer)) => {
                     replies.answers.push(answer);
                     continue;
                 }
                 Ok(None) => "its proxy doesn't answer".to_owned(),
+                Err(why @ NoAnswer::TooLarge) => format!("{why}; select fewer clients"),
+                Err(why @ NoAnswer::OtherVersion) => format!("{why}; run the command there"),
                 Err(why) => why.to_string(),
             };
             replies.silent.push(node.clone());
@@ -315,26 +301,15 @@ fn own_answer(observer: &StatusObserver, question: &Question) -> Option<Answer> 
     answers::answer(question, &proxy, &latest.snapshot.node)
 }
 
-/// The other nodes that may have clients. Each has its address, or the reason not to ask it.
-fn other_nodes(
-    latest: &Published,
-) -> impl Iterator<Item = (String, Result<std::net::SocketAddr, &'static str>)> {
-    const UNREACHABLE: &str = "it is dead or can't be reached";
+/// The other nodes that may have clients, and whether each one runs.
+fn other_nodes(latest: &Published) -> impl Iterator<Item = (String, bool)> {
     let cluster = &latest.snapshot.core.cluster;
     let expected = cluster
         .roster
         .nodes()
         .filter(|(_, record)| record.is_expected_to_run());
-    let known = expected.map(move |(id, record)| {
-        let address = if !cluster.is_running(id) {
-            Err(UNREACHABLE)
-        } else {
-            Ok((record.address, chinthe_peers::PORT).into())
-        };
-        (record.name.clone(), address)
-    });
+    let known = expected.map(|(id, record)| (record.name.clone(), cluster.is_running(id)));
     let unseen = cluster.roster.unseen_configured_nodes();
-    let all =
-        known.chain(unseen.map(|named| (peer_from_config_entry(named).name, Err(UNREACHABLE))));
+    let all = known.chain(unseen.map(|named| (peer_from_config_entry(named).name, false)));
     all.filter(|(name, _)| !latest.snapshot.node.config.cluster.is_witness(name))
 }

@@ -25,17 +25,6 @@ pub(crate) const STEP: SignedDuration = SignedDuration::from_millis(100);
 #[derive(Debug, Default)]
 pub(crate) struct ClockOffsets(BTreeMap<MemberId, VecDeque<SignedDuration>>);
 
-/// The current time on this node's clocks, and the offsets of the other members' wall clocks.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ClusterClocks<'a> {
-    /// This node's wall clock, in milliseconds since the epoch.
-    pub(crate) wall: u64,
-    /// This node's monotonic clock.
-    pub(crate) now: Time,
-    /// How many milliseconds the wall clocks of other members are ahead of this node's.
-    pub(crate) ahead: &'a BTreeMap<MemberId, i64>,
-}
-
 /// The current time of this node's wall clock, in milliseconds since the epoch.
 pub(crate) fn wall_clock_unix_ms() -> u64 {
     u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default()

@@ -5,15 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use std::time::Duration;
 
-use crate::cluster::gossip_keys::{encode_numbered_values, parse_numbered_values};
+use chinthe_cluster::publish::Directory;
+use chinthe_cluster::publish::keys;
 use chinthe_config::{Config, Service};
 use chinthe_core::{ClusterObservation, Member, MemberState, Time, VipId};
-use chinthe_peers::gossip::Directory;
 use chinthe_proxy::Counters;
 use chinthe_report::observe::{ConnectionCounts, address_count_id};
 
-const KEY: &str = "work/";
-const SLOTS: usize = 16;
 /// How many connection counts share one gossip value. An entry has about 30 bytes, and 50 at most.
 /// All slots together have room for some 3,000 services and backends with connections.
 const ENTRIES_PER_SLOT: usize = 190;
@@ -68,11 +66,11 @@ impl OwnConnectionCounts {
                 .filter(|(_, open, total)| open + total > 0)
                 .collect::<Vec<_>>();
             // `drain --wait` needs the open connections, and only people read the totals.
-            if entries.len() > SLOTS * ENTRIES_PER_SLOT {
+            if entries.len() > keys::CONNECTIONS.count() * ENTRIES_PER_SLOT {
                 entries.sort_by_key(|(_, open, _)| *open == 0);
             }
             self.values =
-                encode_numbered_values(KEY, SLOTS, entries.chunks(ENTRIES_PER_SLOT)).collect();
+                keys::CONNECTIONS.write(entries.chunks(ENTRIES_PER_SLOT).map(<[_]>::to_vec));
         }
         self.values.clone()
     }
@@ -112,7 +110,7 @@ pub(crate) fn of_dead_member(
 
 /// Parses the connection counts that another node has published, from its gossip values.
 pub(crate) fn parse_connection_counts(values: &BTreeMap<String, String>) -> ConnectionCounts {
-    let entries = parse_numbered_values::<Vec<(u64, u64, u64)>>(values, KEY).flatten();
+    let entries = keys::CONNECTIONS.read(values).into_iter().flatten();
     entries
         .map(|(id, open, total)| (id, (open, total)))
         .collect()
@@ -121,8 +119,8 @@ pub(crate) fn parse_connection_counts(values: &BTreeMap<String, String>) -> Conn
 #[cfg(test)]
 mod tests {
     use super::*;
+    use chinthe_cluster::publish::MAX_VALUE_LENGTH;
     use chinthe_core::BackendId;
-    use chinthe_peers::gossip::MAX_VALUE_LENGTH;
 
     #[test]
     fn the_totals_of_idle_backends_displace_no_open_connection() {

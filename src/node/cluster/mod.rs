@@ -4,7 +4,10 @@
 pub(crate) mod adoption;
 pub(crate) mod clock_offsets;
 pub(crate) mod connections;
+pub(crate) mod events;
 pub(crate) mod gossip_keys;
+pub(crate) mod link;
+pub(crate) mod problems;
 pub(crate) mod reload_messages;
 pub(crate) mod roster;
 pub(crate) mod state;

@@ -32,6 +32,7 @@ impl Driver {
         let _span = tracing::info_span!(parent: span, "driver.said").entered();
         match self.set_override(request, by) {
             Ok((target, stamp, warning)) => {
+                self.network.view.record_command(stamp);
                 self.apply_operator_request();
                 let now = clock::now();
                 let revision = self.storage.store(self.core.overrides(), now);
@@ -94,7 +95,8 @@ impl Driver {
         let name = &self.node.identity.name;
         // At the time of the last decision, the roster has each dead member as dead.
         let now = self.round.woke_at();
-        if (self.commands).is_any_finished(&self.core, &self.storage, name, now) {
+        if (self.commands).is_any_finished(&self.core, &self.network.view, &self.storage, name, now)
+        {
             // The client's next request for the status has to show what the nodes have confirmed.
             self.publish_snapshot();
             self.commands.send_replies();

@@ -5,9 +5,10 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::storage::{Durability, SLOW_WRITE, Storage};
+use chinthe_cluster::{CONFIRMATION_TIMEOUT, ClusterView};
 use chinthe_config::Failure;
 use chinthe_core::{Core, Member, OverrideStamp, Time};
-use chinthe_report::admin::{CONFIRMATION_TIMEOUT, OverrideRefused, OverrideReply, OverrideResult};
+use chinthe_report::admin::{OverrideRefused, OverrideReply, OverrideResult};
 use chinthe_report::status::peer_from_config_entry;
 
 /// The admin server's limit of clients bounds their number.
@@ -52,20 +53,28 @@ impl PendingCommands {
     pub(super) fn is_any_finished(
         &mut self,
         core: &Core,
+        view: &ClusterView,
         storage: &Storage,
         node: &str,
         now: Time,
     ) -> bool {
         for command in &mut self.0 {
             let waited = now.since(command.since);
-            let unconfirmed = core.members_without_override(command.stamp, now);
-            let awaited: Vec<_> = unconfirmed.map(Member::name).collect();
+            let unconfirmed = view.members_without(command.stamp, core, now);
+            let (other_versions, awaited): (Vec<_>, Vec<_>) =
+                unconfirmed.partition(|member| view.has_other_version(member));
+            let names =
+                |members: Vec<&Member>| members.iter().map(|one| one.name().into()).collect();
             let durability = storage.durability(command.revision);
+            let is_being_written = durability == Durability::Pending && waited < SLOW_WRITE;
             if !awaited.is_empty() {
-                let names = awaited.into_iter().map(str::to_owned).collect();
                 command.result = (waited >= CONFIRMATION_TIMEOUT)
-                    .then_some(Err(OverrideRefused::Unconfirmed(names)));
-            } else if durability != Durability::Pending || waited >= SLOW_WRITE {
+                    .then(|| Err(OverrideRefused::Unconfirmed(names(awaited))));
+            } else if is_being_written {
+                command.result = None;
+            } else if !other_versions.is_empty() {
+                command.result = Some(Err(OverrideRefused::OtherVersion(names(other_versions))));
+            } else {
                 let mut reply = std::mem::take(&mut command.reply);
                 let warnings = (disk_warning(durability, node, waited).into_iter())
                     .chain(unreachable_warning(core));

@@ -48,8 +48,8 @@ use crate::background::inbox::{DriverInbox, DriverNotification};
 use crate::cluster::adoption::KeepalivedAdoption;
 use crate::cluster::clock_offsets::{ClockStepWatch, wall_clock_unix_ms};
 use crate::cluster::connections;
-use crate::cluster::gossip_keys::own_gossip_values;
-use crate::cluster::roster::own_admin_address;
+use crate::cluster::problems;
+use crate::cluster::state::cluster_reload_view;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::observe::Reporter;
 use crate::observe::decision_log::{DecisionLog, Names};
@@ -127,6 +127,8 @@ pub(super) enum DriverExit {
 pub(super) struct ShutdownState {
     /// The error that forces the node to stop. `None` if an operator has stopped it.
     error: Option<Failure>,
+    /// The VIPs are released, and the node still has to leave gossip.
+    may_leave: bool,
     /// Keeps the tracing span `node.stop` open until the driver has ended.
     _span: tracing::Span,
 }
@@ -170,7 +172,10 @@ impl Driver {
                     }
                 }
                 RoundStep::CloseListeners => self.services.proxy.close_listeners(),
-                RoundStep::LeaveGossip => self.network.gossip.leave(LEAVE_TIMEOUT),
+                RoundStep::LeaveGossip => {
+                    self.stop.iter_mut().for_each(|stop| stop.may_leave = true);
+                    self.leave_gossip_if_due();
+                }
                 RoundStep::Exit => return self.shut_down(),
                 RoundStep::Sleep(deadline) => self.sleep_until(deadline),
             }
@@ -222,8 +227,9 @@ impl Driver {
         }
         self.read_inbox();
         self.poll_services();
-        let inputs = self.network.poll(self.core.members(), &self.node);
+        let inputs = self.network.poll(&self.core);
         self.handle_inputs(inputs);
+        self.report.failovers.cluster_started = self.network.view.started();
         self.update_own_address();
     }
 
@@ -247,6 +253,7 @@ impl Driver {
         self.store_overrides();
         self.publish_state_if_idle();
         self.answer_confirmed_commands();
+        self.leave_gossip_if_due();
         self.report
             .systemd
             .signal_liveness(self.stop.is_some(), self.round.woke_at());
@@ -254,11 +261,10 @@ impl Driver {
 
     fn store_overrides(&mut self) {
         let now = clock::now();
-        // The copies of timed overrides refer to the wall clock.
+        // The stored copies of timed overrides refer to the wall clock.
         if self.wall_clock.has_stepped(wall_clock_unix_ms(), now)
             && self.core.overrides().deadline(now).is_some()
         {
-            self.network.handle_clock_step();
             self.storage.mark_overrides_outdated();
         }
         self.storage.store(self.core.overrides(), now);
@@ -266,8 +272,11 @@ impl Driver {
 
     fn sleep_until(&mut self, deadline: Time) {
         self.guard.send_orders();
-        let of_parts = [self.services.deadline(), self.network.deadline()];
-        self.wait_for_input(of_parts.into_iter().flatten().fold(deadline, Time::min));
+        self.wait_for_input(
+            self.services
+                .deadline()
+                .map_or(deadline, |at| at.min(deadline)),
+        );
         self.block_while_launcher_is_stopped();
     }
 
@@ -383,7 +392,7 @@ impl Driver {
                 if is_first {
                     let connections_of = |old_holder| {
                         let member = self.core.members().get(old_holder)?;
-                        let gossip = &self.network.cluster.directory;
+                        let gossip = self.network.view.directory();
                         connections::of_dead_member(member, gossip, &self.node.config, clock::now())
                     };
                     self.report.report_takeover(
@@ -501,10 +510,13 @@ impl Driver {
                 self.handle_inputs(input);
             }
             DriverNotification::Gossip(news) => {
-                match network.handle_gossip(news, core.members(), node, report) {
-                    Ok(inputs) => self.handle_inputs(inputs),
-                    Err(error) => self.begin_stop(Some(error)),
+                if let Err(error) = network.handle_gossip(news, node, report) {
+                    self.begin_stop(Some(error));
                 }
+            }
+            DriverNotification::Link(news) => {
+                let inputs = network.handle_link_report(news);
+                self.handle_inputs(inputs);
             }
             DriverNotification::Seed { name, addresses } => {
                 let input = network.handle_seed_lookup(name, &addresses, core.roster());
@@ -550,7 +562,11 @@ impl Driver {
                 _ = answer.send(self.baseline_for_config_trial());
             }
             DriverNotification::ViewCluster(answer) => {
-                _ = answer.send(network.cluster.cluster_reload_view(core.roster(), node));
+                _ = answer.send(cluster_reload_view(
+                    network.view.directory(),
+                    core.roster(),
+                    node,
+                ));
             }
             DriverNotification::InvalidFiles(error) => report.incidents.file_error = error,
             DriverNotification::AcceptSecrets(secrets) => self
@@ -605,7 +621,7 @@ impl Driver {
     fn publish_state_if_idle(&mut self) {
         let now = clock::now();
         if now < self.core.next_deadline(now) || self.report.status.is_snapshot_overdue(now) {
-            self.publish_gossip_values(now);
+            self.inform_other_nodes(now);
             self.log_state_changes();
             if self.report.status.is_snapshot_due(now)
                 && !self.core.vips().await_count_of_draining_connections(now)
@@ -615,24 +631,19 @@ impl Driver {
         }
     }
 
-    fn publish_gossip_values(&mut self, now: Time) {
-        let Self { core, node, .. } = self;
-        if self.network.take_due_publication(core.revision(), now) {
-            // After this node has confirmed a drain, no client may reach that backend here.
-            if self.network.has_unpublished_overrides() && self.services.has_outdated_pools {
-                self.services.update_backend_pools(core.services(), node);
-            }
-            let orphans = core.orphaned_overrides();
-            let values = own_gossip_values(
-                core.services(),
-                core.roster(),
-                &orphans,
-                node,
-                own_admin_address(node),
-            );
-            self.network
-                .publish(values, core.overrides(), &self.guard.keyring);
+    fn inform_other_nodes(&mut self, now: Time) {
+        let Self {
+            core,
+            node,
+            network,
+            ..
+        } = self;
+        network.publish_if_due(core, node, &self.guard.keyring, now);
+        // After this node has confirmed a drain, no client may reach that backend here.
+        if network.view.has_other_overrides() && self.services.has_outdated_pools {
+            self.services.update_backend_pools(core.services(), node);
         }
+        network.update_link(core, now);
     }
 
     fn log_state_changes(&mut self) {
@@ -657,18 +668,10 @@ impl Driver {
             ..
         } = self;
         let now = clock::now();
-        let is_present = |member| core.members().is_running(member, now);
-        if self.network.cluster.record_checks_passing_on_several(
-            &self.node.config.checks,
-            core.services(),
-            is_present,
-        ) {
-            self.network.mark_gossip_values_outdated();
-        }
+        self.network.update_member_values(core, now);
         report.flush_peer_message_counts();
-        let cluster = &self.network.cluster;
-        // A node without peers gets no gossip that would pass this on.
-        report.failovers.cluster_started = cluster.started;
+        let view = &self.network.view;
+        report.failovers.cluster_started = view.started();
         let running = core.members().alive_or_suspect(now);
         let advertised = running.flat_map(|(_, member)| &member.advertisement().vips);
         report
@@ -686,13 +689,14 @@ impl Driver {
             .problems(core.services(), main_source, now)
             .chain(guard.problems(core.vips()))
             .chain(self.storage.problems(now))
+            .chain(problems::of_tables(view, core.members()))
             .chain(self.health.problems(core.vips()))
             .chain(self.health.file_problems(&self.node.config, now));
         let snapshot = Snapshot {
             core: report.status.observe_later(core, now),
             node: self.node.clone(),
-            others: cluster.others.clone(),
-            cluster_started: cluster.started,
+            others: self.network.others.clone(),
+            cluster_started: view.started(),
             incidents: report.incidents.clone(),
             local_connections: guard.local_connections.clone(),
             vips: core
@@ -711,7 +715,7 @@ impl Driver {
         report.status.publish(Published {
             snapshot,
             metrics: Arc::clone(&report.metrics),
-            gossip: Arc::clone(&cluster.directory),
+            gossip: Arc::clone(view.directory()),
         });
     }
 
@@ -750,6 +754,14 @@ impl Driver {
 
     // The stop.
 
+    /// The other nodes can fetch the override of a waiting command only until this one has left.
+    fn leave_gossip_if_due(&mut self) {
+        let stop = self.stop.as_mut().filter(|_| self.commands.is_empty());
+        if stop.is_some_and(|stop| std::mem::take(&mut stop.may_leave)) {
+            self.network.gossip.leave(LEAVE_TIMEOUT);
+        }
+    }
+
     fn begin_stop(&mut self, error: Option<Failure>) {
         if self.stop.is_none() {
             Event::NodeStopping {
@@ -758,6 +770,7 @@ impl Driver {
             .emit();
             self.stop = Some(ShutdownState {
                 error,
+                may_leave: false,
                 _span: tracing::info_span!(parent: None, "node.stop"),
             });
         } else if error.is_some() {

@@ -1,8 +1,8 @@
 //! The control loop's communication with the other nodes: encrypted messages, gossip, and the
 //! choice of the recipients.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -11,29 +11,31 @@ use tokio::sync::watch;
 
 use super::own_address::{OwnAddress, addresses_of_seed};
 use crate::background::{SeedName, seed_host_names};
-use crate::cluster::clock_offsets::{
-    ClockOffsets, ClusterClocks, stamp_with_wall_clock, wall_clock_unix_ms,
-};
-use crate::cluster::gossip_keys;
+use crate::cluster::clock_offsets::{stamp_with_wall_clock, wall_clock_unix_ms};
+use crate::cluster::link::{LinkControl, LinkReport};
+use crate::cluster::problems::parse_problems;
 use crate::cluster::reload_messages::ReloadRequestsByNode;
-
-use crate::cluster::state::ClusterState;
+use crate::cluster::roster::own_admin_address;
+use crate::cluster::state::reload_requests;
 use crate::observe::Reporter;
 use crate::services::forwarding::KernelForwarding;
 use crate::setup::Node;
+use chinthe_cluster::ClusterView;
+use chinthe_cluster::publish::keys;
 use chinthe_config::{Failure, MAX_NODES};
 use chinthe_core::NodeInput;
 use chinthe_core::PeerInput;
 use chinthe_core::{
-    Advertisement, Incarnation, Input, Member, MemberId, Members, Message, Output, Override,
+    Advertisement, Core, Incarnation, Input, Member, MemberId, Members, Message, Output, Override,
     OverrideTarget, Overrides, Roster, Time,
 };
 use chinthe_peers::gossip::{self, Gossip};
 use chinthe_peers::{self as peers, Peers, Received};
 use chinthe_privileged::clock;
+use chinthe_report::status::MemberValues;
 use chinthe_report::telemetry::Event;
-use chinthe_wire::message;
 use chinthe_wire::seal::{Channel, Keyring, Reject, SavedEnvelope};
+use chinthe_wire::{member_id, message};
 
 /// The maximum number of datagrams from other nodes that one round of the control loop reads. It
 /// exceeds what fits into the sockets' buffers, so a round reads all that arrived before it, but a
@@ -44,28 +46,26 @@ const READ_LIMIT: usize = 2048;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The part of the driver that talks to the other nodes. `peers` carries the election's messages, which
-/// are urgent. `gossip` carries everything else, and `cluster` is what this node has learnt from it.
+/// are urgent. `gossip` carries the published values, and `link` all other messages. `view` is what this node
+/// has learned from these two.
 pub(crate) struct ClusterNetwork {
     pub(super) peers: Peers,
     pub(super) gossip: Gossip,
-    pub(super) cluster: ClusterState,
+    pub(super) link: LinkControl,
+    pub(super) view: ClusterView,
+    /// The reported part of `view`.
+    pub(super) others: MemberValues,
+    has_other_values: bool,
     /// Passes the host names in `cluster.seeds` to the background thread, which resolves them.
     pub(crate) seed_names: watch::Sender<Vec<SeedName>>,
     /// Passes other nodes' reload requests to the background thread, which answers them.
     pub(crate) reload_requests: watch::Sender<ReloadRequestsByNode>,
-    /// Whether the roster (the list of the cluster's nodes) has changed since the other nodes'
-    /// gossip values were last evaluated. They then have to be evaluated again.
-    has_other_roster: bool,
     own_address: OwnAddress,
     /// The core's revision (a counter of its changes) and the cluster's start time when this node
     /// last published its gossip values. `None` forces the next publication, after a change that
     /// the revision doesn't count.
     published_revision: Option<(u64, u64)>,
-    overrides: gossip_keys::OverridePublisher,
-    /// The overrides have changed since they were last published.
-    has_other_overrides: bool,
     may_publish_at: Time,
-    clock_offsets: ClockOffsets,
 }
 
 /// The state of the communication with the other nodes, which the old daemon passes to the new one
@@ -91,20 +91,25 @@ struct SavedMember {
 }
 
 impl ClusterNetwork {
-    pub(crate) fn new(peers: Peers, gossip: Gossip, node: &Node, is_name_chosen: bool) -> Self {
+    pub(crate) fn new(
+        peers: Peers,
+        gossip: Gossip,
+        link: LinkControl,
+        node: &Node,
+        is_name_chosen: bool,
+    ) -> Self {
         Self {
             peers,
             gossip,
-            cluster: ClusterState::new(),
+            link,
+            view: ClusterView::new(member_id, wall_clock_unix_ms()),
+            others: MemberValues::default(),
+            has_other_values: false,
             seed_names: watch::Sender::new(seed_host_names(&node.config)),
             reload_requests: watch::Sender::default(),
-            has_other_roster: false,
             own_address: OwnAddress::new(is_name_chosen),
             published_revision: None,
-            overrides: gossip_keys::OverridePublisher::default(),
-            has_other_overrides: true,
             may_publish_at: Time::ZERO,
-            clock_offsets: ClockOffsets::default(),
         }
     }
 
@@ -181,12 +186,10 @@ impl ClusterNetwork {
                         ..
                     }) = &input
                     {
-                        self.clock_offsets.record_sample(
-                            *from,
-                            advertisement,
-                            *age,
-                            Timestamp::now(),
-                        );
+                        let offsets = self.link.clock_offsets.lock();
+                        offsets
+                            .unwrap_or_else(PoisonError::into_inner)
+                            .record_sample(*from, advertisement, *age, Timestamp::now());
                     }
                     inputs.push(input);
                 }
@@ -232,19 +235,19 @@ impl ClusterNetwork {
         roster: &Roster,
         report: &mut Reporter,
     ) -> bool {
+        self.view.handle_output(&output);
         match output {
             Output::Send { to, message } => self.send_to_member(to, message, members, report),
-            Output::PoolsChanged | Output::CheckChanged { .. } => {
+            Output::PoolsChanged
+            | Output::CheckChanged { .. }
+            | Output::OverridesChanged { .. } => {
                 self.mark_gossip_values_outdated();
             }
-            Output::OverridesChanged { .. } => self.mark_overrides_outdated(),
             Output::MemberRemoved { member } => {
                 self.peers.remove_member(member);
-                self.cluster.remove_member(member);
             }
             Output::RosterChanged => {
                 self.mark_gossip_values_outdated();
-                self.has_other_roster = true;
                 return self.update_peer_recipient_addresses(roster);
             }
             _ => {}
@@ -253,17 +256,49 @@ impl ClusterNetwork {
     }
 
     /// Does the work of one round, and returns the inputs for the core.
-    pub(super) fn poll(&mut self, members: &Members, node: &Node) -> Vec<Input> {
-        let mut inputs = Vec::new();
-        // A node's values can arrive before its first advertisement adds it to the roster.
-        if std::mem::take(&mut self.has_other_roster) {
-            inputs = self.evaluate_gossip(members, node);
+    pub(super) fn poll(&mut self, core: &Core) -> Vec<Input> {
+        self.view.poll(core, clock::now(), wall_clock_unix_ms())
+    }
+
+    /// Handles a report of the cluster's endpoint, and returns the inputs for the core.
+    pub(super) fn handle_link_report(&mut self, report: LinkReport) -> Vec<Input> {
+        match report {
+            LinkReport::Publish(pair) => {
+                self.gossip.publish([pair]);
+                Vec::new()
+            }
+            LinkReport::News(news) => self.view.handle_news(news),
         }
-        // A starting node takes no VIP before it has the others' health views and overrides.
-        if self.cluster.detect_first_gossip_sync(members, clock::now()) {
-            inputs.push(Input::Node(NodeInput::Synced));
+    }
+
+    /// Passes the core's overrides and the running nodes to the endpoint, if they have changed.
+    pub(super) fn update_link(&mut self, core: &Core, now: Time) {
+        if let Some(state) = self.view.take_state(core, now) {
+            self.link.update(state, core.members());
         }
-        inputs
+    }
+
+    /// Brings `others` up to date, for a snapshot.
+    pub(super) fn update_member_values(&mut self, core: &Core, now: Time) {
+        if self.view.update_passed_on_several(core, now) {
+            self.mark_gossip_values_outdated();
+        }
+        let others = &mut self.others;
+        others.check_results.clone_from(self.view.check_results());
+        others
+            .passed_on_several
+            .clone_from(self.view.passed_on_several());
+        if std::mem::take(&mut self.has_other_values) {
+            (others.problems, others.secret_ids) = Default::default();
+            let members = self.view.directory().members.iter();
+            for (name, entry) in members.filter(|(_, entry)| !entry.has_left()) {
+                let secret_ids = keys::SECRETS.read(&entry.values).unwrap_or_default();
+                others.secret_ids.insert(name.clone(), secret_ids);
+                others
+                    .problems
+                    .insert(name.clone(), parse_problems(&entry.values));
+            }
+        }
     }
 
     pub(super) fn broadcast_advertisement(
@@ -328,34 +363,22 @@ impl ClusterNetwork {
         Some(Input::Node(NodeInput::SeedResolved { host, addresses }))
     }
 
-    /// Handles a report of the gossip thread. Returns the inputs for the core, or an error if the
-    /// node has to stop.
+    /// Handles a report of the gossip thread. Fails if the node has to stop.
     pub(super) fn handle_gossip(
         &mut self,
         news: gossip::Report,
-        members: &Members,
         node: &Node,
         report: &mut Reporter,
-    ) -> Result<Vec<Input>, Failure> {
+    ) -> Result<(), Failure> {
         match news {
             gossip::Report::Directory(directory) => {
-                report.events.set_peers(&directory);
-                self.cluster.set_gossip_directory(directory);
-                let inputs = self.evaluate_gossip(members, node);
-                report.failovers.cluster_started = self.cluster.started;
-                return Ok(inputs);
+                self.reload_requests
+                    .send_replace(reload_requests(&directory, node));
+                self.view.set_directory(directory);
+                self.has_other_values = true;
             }
-            gossip::Report::Message {
-                member,
-                from,
-                message,
-                ..
-            } => {
-                // The events can't be ordered without the offset. A later request gets them again.
-                if let Some(ahead) = self.clock_offsets.estimated_offset(member) {
-                    report.events.queue_peer_message(from, message, ahead);
-                }
-            }
+            // These go straight to the endpoint.
+            gossip::Report::Message { .. } => {}
             gossip::Report::NameTaken { address, younger } => {
                 Event::PeerNameTaken {
                     node: &node.identity.name,
@@ -420,35 +443,18 @@ impl ClusterNetwork {
             }
             gossip::Report::Died { restarts } => Event::GossipFailed { restarts }.emit(),
         }
-        Ok(Vec::new())
+        Ok(())
     }
 
     /// Applies a reloaded configuration, whose VIPs have these `interfaces`, to the peers and
     /// gossip. Returns the inputs for the core.
-    pub(super) fn reload(
-        &mut self,
-        interfaces: &[String],
-        members: &Members,
-        node: &Node,
-    ) -> Vec<Input> {
+    pub(super) fn reload(&mut self, interfaces: &[String], core: &Core, node: &Node) -> Vec<Input> {
         if let Err(error) = self.peers.set_interfaces(interfaces) {
             tracing::warn!("{error}");
         }
         self.seed_names.send_replace(seed_host_names(&node.config));
-        self.cluster.invalidate_health_views();
-        self.evaluate_gossip(members, node)
-    }
-
-    /// Evaluates the key-value pairs that the other nodes have published by gossip. Returns the
-    /// resulting inputs for the core, and passes the nodes' reload requests to the background
-    /// thread.
-    fn evaluate_gossip(&mut self, members: &Members, node: &Node) -> Vec<Input> {
-        let changes = with_member_clocks(members, |clocks| {
-            self.cluster
-                .evaluate_gossip(node, |id| members.is_running(id, clocks.now), clocks)
-        });
-        self.reload_requests.send_replace(changes.reload_requests);
-        changes.inputs
+        self.view.handle_reload();
+        self.poll(core)
     }
 
     /// Makes the next round recompute what this node publishes by gossip, because
@@ -457,58 +463,22 @@ impl ClusterNetwork {
         self.published_revision = None;
     }
 
-    fn mark_overrides_outdated(&mut self) {
-        self.has_other_overrides = true;
-        self.mark_gossip_values_outdated();
-    }
-
-    /// Publishes the timed overrides again after a step of this node's wall clock.
-    pub(super) fn handle_clock_step(&mut self) {
-        self.overrides.handle_clock_step();
-        self.mark_overrides_outdated();
-    }
-
-    /// When the changed overrides can be published, because a command may wait for that.
-    pub(super) fn deadline(&self) -> Option<Time> {
-        Some(self.may_publish_at).filter(|at| self.has_other_overrides && *at > clock::now())
-    }
-
-    /// Whether the next publication confirms overrides to the other nodes.
-    pub(super) const fn has_unpublished_overrides(&self) -> bool {
-        self.has_other_overrides
-    }
-
-    /// Whether this node's gossip values may have changed, given the core's `revision`. That is true
-    /// once for each change, and at most once per `PUBLISH_INTERVAL`.
-    pub(super) fn take_due_publication(&mut self, revision: u64, now: Time) -> bool {
-        let revision = (revision, self.cluster.started);
-        let is_due = now >= self.may_publish_at
-            && self.published_revision.replace(revision) != Some(revision);
-        if is_due {
-            self.may_publish_at = now + PUBLISH_INTERVAL;
-        }
-        is_due
-    }
-
-    /// Publishes `values`, the overrides and the ids of the secrets. Gossip sends only the pairs that
-    /// really differ.
-    pub(super) fn publish(
+    /// Publishes this node's values if they may have changed, at most once per `PUBLISH_INTERVAL`. Gossip
+    /// sends only those that really differ.
+    pub(super) fn publish_if_due(
         &mut self,
-        mut values: BTreeMap<String, String>,
-        overrides: &Overrides,
+        core: &Core,
+        node: &Node,
         secrets: &Keyring,
+        now: Time,
     ) {
-        if std::mem::take(&mut self.has_other_overrides) {
-            values.extend(
-                self.overrides
-                    .changes(overrides, clock::now(), wall_clock_unix_ms()),
-            );
+        let revision = Some((core.revision(), self.view.started()));
+        if now >= self.may_publish_at && self.published_revision != revision {
+            (self.published_revision, self.may_publish_at) = (revision, now + PUBLISH_INTERVAL);
+            let mut values = self.view.own_values(core, own_admin_address(node));
+            values.push(keys::SECRETS.write(&secrets.ids()));
+            self.gossip.publish(values);
         }
-        self.gossip.publish(values.into_iter().chain([
-            gossip_keys::secret_ids_gossip_value(&secrets.ids()),
-            gossip_keys::cluster_start_time_gossip_value(self.cluster.started),
-            gossip_keys::passed_on_several_gossip_value(&self.cluster.others.passed_on_several),
-        ]));
     }
 
     /// Reacts to a change of this machine's interfaces or addresses: updates the peer sockets, and
@@ -546,27 +516,4 @@ impl ClusterNetwork {
             .set_address(SocketAddr::new(address, peers::PORT));
         Some(address)
     }
-}
-
-/// Calls `read` with this node's current wall-clock and monotonic time, and with the offset of each
-/// other node's wall clock.
-fn with_member_clocks<T>(members: &Members, read: impl FnOnce(ClusterClocks<'_>) -> T) -> T {
-    let wall = wall_clock_unix_ms();
-    let now = clock::now();
-    let ahead: BTreeMap<_, _> = members
-        .iter()
-        .map(|(id, member)| {
-            (
-                id,
-                member
-                    .advertisement()
-                    .clock_offset_ms(wall, now.since(member.advertised_at())),
-            )
-        })
-        .collect();
-    read(ClusterClocks {
-        wall,
-        now,
-        ahead: &ahead,
-    })
 }

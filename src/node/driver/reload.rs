@@ -209,7 +209,7 @@ impl Driver {
         services.abandon_connections_to_removed_vips(before.vip_addresses(), node);
         services.apply_config(listeners, core.services(), node, clock::now());
         let mut inputs = services.listening_state_changes(core.services(), node);
-        inputs.extend(self.network.reload(&interfaces, core.members(), node));
+        inputs.extend(self.network.reload(&interfaces, core, node));
         self.guard
             .reload(&node.config, interfaces, core.node().timing);
         self.handle_inputs(inputs);

@@ -12,6 +12,5 @@ mod reporter;
 mod status_tests;
 mod systemd;
 mod throttle;
-pub(crate) mod timeline;
 
 pub(crate) use self::reporter::{Reporter, SavedReporter};

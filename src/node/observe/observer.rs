@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::decision_log::DecisionLog;
 use super::publisher::{Published, SnapshotReceiver};
 use crate::cluster::connections::{self, OwnConnectionCounts};
-use crate::cluster::gossip_keys;
+use crate::cluster::problems::problem_values;
 use chinthe_config::Config;
 use chinthe_core::{Observation, Time, Verdict};
 use chinthe_privileged::clock;
@@ -188,7 +188,8 @@ impl StatusObserver {
                     logged = log_problem_changes(&own, &snapshot.node.identity.name, logged);
                     down = emit_backend_address_events(&own, &snapshot.core, down);
                 }
-                let values: Vec<_> = gossip_keys::problem_gossip_values(&own)
+                let values: Vec<_> = problem_values(&own)
+                    .into_iter()
                     .chain(connections.gossip_values(
                         &counters,
                         &snapshot.node.config.services,

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 
+use chinthe_cluster::publish::Directory;
 use chinthe_core::{
     Core, Incarnation, Member, MemberId, MemberState, Members, NodeObservation, Observation,
     ObservedBackends, Roster, Time,
 };
-use chinthe_peers::gossip::Directory;
 use chinthe_report::status::{LazyObservation, Snapshot};
 use chinthe_report::telemetry::{Event, Metrics};
 

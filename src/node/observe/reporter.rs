@@ -13,7 +13,7 @@ use super::failovers::FailoverReporter;
 use super::publisher::StatusPublisher;
 use super::systemd::SystemdNotifier;
 use super::throttle::LogThrottle;
-use super::timeline::Timeline;
+use crate::cluster::link::Timeline;
 use crate::services::cuts::Cut;
 use crate::setup::Node;
 use chinthe_core::guard::{Report, VipOrder};

@@ -4,11 +4,10 @@
 mod panics;
 mod prepare;
 
-use std::fs;
-use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
+use std::{fs, io};
 
 use tokio::sync::watch;
 
@@ -16,9 +15,10 @@ use self::prepare::{PreparedStart, drop_privileges_error, open_sockets_and_start
 use crate::background::admin_daemon::AdminDaemon;
 use crate::background::inbox::{DriverNotification, driver_inbox_channel};
 use crate::background::{self, BackgroundTaskInputs, BackgroundThread};
-use crate::clients::{ClusterClients, Exchange};
+use crate::clients::ClusterClients;
 use crate::cluster::adoption::KeepalivedAdoption;
 use crate::cluster::clock_offsets::{ClockStepWatch, wall_clock_unix_ms};
+use crate::cluster::link;
 use crate::driver::confirmations::PendingCommands;
 use crate::driver::health::HealthThread;
 use crate::driver::network::ClusterNetwork;
@@ -27,7 +27,6 @@ use crate::driver::{Driver, DriverExit};
 use crate::observe::Reporter;
 use crate::observe::decision_log::DecisionLog;
 use crate::observe::observer::StatusObserver;
-use crate::observe::timeline::Timeline;
 use crate::services::forwarding::KernelForwarding;
 use crate::services::listeners::ProxyListeners;
 use crate::services::{Services, connection_log};
@@ -43,7 +42,7 @@ use chinthe_config::identity::{Host as _, ThisHost};
 use chinthe_config::{self as config, Failure};
 use chinthe_core::round::ControlLoopRound;
 use chinthe_health::HealthChecks;
-use chinthe_peers::gossip::{self, Gossip, Topic};
+use chinthe_peers::gossip::{self, Gossip};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{self, Launcher};
@@ -55,8 +54,6 @@ use chinthe_report::telemetry::{self, Event, Metrics, log};
 /// its VIPs.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_POLL: Duration = Duration::from_millis(20);
-/// How many messages about clients can wait for the background thread.
-const QUEUED_QUESTIONS: usize = 128;
 
 /// The options of `chinthe run`.
 #[derive(Debug, Clone)]
@@ -333,27 +330,25 @@ fn start_parts(
     let services = Services::new(proxy, listeners, forwarding);
 
     let sender = inbox_sender.clone();
-    let (questions, received_questions) = tokio::sync::mpsc::channel(QUEUED_QUESTIONS);
+    let (messages, received) = link::message_queue();
     let report = Arc::new(move |news| match news {
-        // A message that finds no room is repeated.
+        // A message that finds no room is lost, like one in the network.
         gossip::Report::Message {
-            topic: Topic::Questions,
+            member,
             from,
             message,
-            ..
         } => {
-            drop(questions.try_send((from, message)));
+            drop(messages.try_send((member, from, message)));
         }
         news => sender.send(DriverNotification::Gossip(news)),
     });
     let gossip = Gossip::start(gossip, peers.gossip_sender(), report)?;
     let sender = inbox_sender.clone();
-    let publish = move |value| sender.send(DriverNotification::Publish(vec![value]));
-    let (timeline, exchange_events) = Timeline::new(
+    let (link, link_control, timeline, run_link) = link::start(
         identity.name.clone(),
         events,
-        gossip.message_sender(Topic::Events),
-        publish,
+        (gossip.message_sender(), received),
+        move |report| sender.send(DriverNotification::Link(report)),
     );
     if let Some(overrides) = stored.overrides {
         core.load_overrides(overrides, clock::now(), wall_clock_unix_ms());
@@ -363,9 +358,7 @@ fn start_parts(
     let wake = move || sender.send(DriverNotification::Stored);
     let (storage, last_write) =
         Storage::start(directory, timeline.log.clone(), stored.damaged, wake)?;
-    let sender = gossip.message_sender(Topic::Questions);
-    let exchange = Exchange::new(Box::new(move |message, to| sender.send(message, &[to])));
-    let network = ClusterNetwork::new(peers, gossip, &node, options.node.is_some());
+    let network = ClusterNetwork::new(peers, gossip, link_control, &node, options.node.is_some());
 
     let sender = inbox_sender.clone();
     let report = Arc::new(move |report| sender.send(DriverNotification::Health(report)));
@@ -387,7 +380,7 @@ fn start_parts(
     ));
     let clients = ClusterClients {
         observer: Arc::clone(&observer),
-        exchange: Arc::new(exchange),
+        link: link.clone(),
     };
     let reload_requests = background::reload_request_channel();
     let daemon = AdminDaemon {
@@ -412,8 +405,8 @@ fn start_parts(
             token,
             names,
         },
-        exchange_events: Box::pin(exchange_events),
-        answer_questions: Box::pin(clients.serve(received_questions)),
+        run_link: Box::pin(run_link),
+        answer_questions: Box::pin(clients.serve()),
         observer,
         summaries,
         seed_names: network.seed_names.subscribe(),

@@ -5,7 +5,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use super::directory::{StateDirectory, check_format};
-use crate::cluster::gossip_keys::{is_valid_history, is_valid_override};
+use chinthe_cluster::{is_valid_history, is_valid_override};
 use chinthe_core::StoredOverrides;
 
 pub(super) const FILE: &str = "overrides.json";

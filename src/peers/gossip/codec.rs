@@ -200,29 +200,24 @@ fn hash_of_versions(message: &[u8]) -> Option<u64> {
     Some(hasher.finish())
 }
 
-/// The subject of a message that bypasses chitchat. It is the message's first byte; those of chitchat
-/// start with zstd's magic number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Topic {
-    /// The timeline.
-    Events = 1,
-    /// An operator's questions about clients, and their answers.
-    Questions = 2,
-}
+/// The first byte of a message that bypasses chitchat. Those of chitchat start with zstd's magic number.
+const DIRECT: u8 = 3;
+/// Other versions use other first bytes below this one.
+const DIRECT_VERSIONS: u8 = 16;
 
 /// `None` if there is no memory for the compression.
-pub(super) fn encode_direct(topic: Topic, message: &[u8]) -> Option<Vec<u8>> {
-    Some([vec![topic as u8], compress(message)?].concat())
+pub(super) fn encode_direct(message: &[u8]) -> Option<Vec<u8>> {
+    Some([vec![DIRECT], compress(message)?].concat())
 }
 
-/// `None` if the bytes are not a message with a topic.
-pub(super) fn decode_direct(bytes: &[u8]) -> Option<(Topic, Vec<u8>)> {
-    let (first, message) = bytes.split_first()?;
-    let mut topics = [Topic::Events, Topic::Questions].into_iter();
-    Some((
-        topics.find(|topic| *topic as u8 == *first)?,
-        decompress(message)?,
-    ))
+/// Whether the message bypasses chitchat, in this version or in another.
+pub(super) fn is_direct(bytes: &[u8]) -> bool {
+    matches!(bytes, [1..DIRECT_VERSIONS, ..])
+}
+
+/// `None` for a message of another version.
+pub(super) fn decode_direct(bytes: &[u8]) -> Option<Vec<u8>> {
+    decompress(bytes.strip_prefix(&[DIRECT])?)
 }
 
 fn compress(bytes: &[u8]) -> Option<Vec<u8>> {

@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use super::directory::Directory;
 use super::transport::{SealedChannel, lock};
 use super::{Report, Reporter, Shared};
 use crate::identity::Identity;
+use chinthe_cluster::publish::Directory;
 
 /// What each instance of chitchat gets from the ones before it.
 pub(super) struct Context {

@@ -23,10 +23,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep_until};
 
 use super::context::Context;
-use super::directory::{Directory, LEFT, MAX_MEMBERS, STATE};
+use super::limits::MAX_MEMBERS;
 use super::transport::{SealedTransport, lock};
 use super::view::{self, Namesake, OwnValues, View};
 use super::{Dropped, Report};
+use chinthe_cluster::publish::keys::STATE;
+use chinthe_cluster::publish::{Directory, LEFT};
 
 /// The gossip interval while values or members change.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -464,7 +466,7 @@ impl Instance {
     /// Publishes that this node leaves, until each member has probably received it or the time is
     /// over.
     async fn leave(&mut self, deadline: Instant) -> Result<(), Failure> {
-        lock(&self.context.shared.values).insert(STATE.into(), LEFT.into());
+        lock(&self.context.shared.values).extend([STATE.write(LEFT)]);
         self.context.channel.count_deliveries_to(&self.members());
         self.publish().await?;
         loop {
@@ -504,8 +506,8 @@ fn keep_members(directory: &mut Directory, before: Directory) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::directory::Entry;
     use super::*;
+    use chinthe_cluster::publish::Entry;
 
     #[test]
     fn a_new_instance_keeps_members_until_it_has_received_their_values() {

@@ -1,6 +1,6 @@
 //! Gossip: the values that every node publishes for all others.
 //!
-//! The `chitchat` library distributes them. It is fast enough for health views, operator overrides
+//! The `chitchat` library distributes them. It is fast enough for health views
 //! and addresses, but it notices a dead node only after seconds. No takeover depends on it.
 //!
 //! ```text
@@ -15,19 +15,19 @@
 //!
 //! * **sealing** (`transport`): chitchat gets only datagrams of nodes that have the cluster's
 //!   secret;
-//! * **limits** (`directory`): a node with the secret can't fill the memory of the others;
+//! * **limits** (`limits`): a node with the secret can't fill the memory of the others;
 //! * **restarts** (`supervisor`): when chitchat fails, a new instance continues with all members
 //!   and values;
 //! * **speed** (`instance`): changes reach all members within milliseconds instead of the next
 //!   gossip interval.
 //!
-//! The timeline and the questions about clients use the same sealed channel, and bypass chitchat: see
+//! The messages of `chinthe_cluster::Endpoint` use the same sealed channel, and bypass chitchat: see
 //! [`MessageSender`].
 
 mod codec;
 mod context;
-mod directory;
 mod instance;
+mod limits;
 mod supervisor;
 mod transport;
 mod view;
@@ -43,14 +43,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::identity::Identity;
+use chinthe_cluster::publish::{Directory, keys};
 use chinthe_core::MemberId;
 use chinthe_wire::seal::{Channel, Reject};
 
-pub use self::codec::{Topic, fuzz};
-pub use self::directory::{Directory, Entry, MAX_VALUE_LENGTH, STATE};
+pub use self::codec::fuzz;
 
 use self::context::Context;
-use self::directory::{is_valid_key, is_valid_value};
+use self::limits::is_valid_value;
 use self::supervisor::WallClock;
 pub(crate) use self::transport::lock;
 use self::transport::{Datagram, SealedChannel};
@@ -85,8 +85,6 @@ pub enum Report {
     Directory(Directory),
     /// A message of another node's [`MessageSender`].
     Message {
-        /// The subject.
-        topic: Topic,
         /// The sender.
         member: MemberId,
         /// The sender's address.
@@ -164,22 +162,19 @@ pub struct Gossip {
     leave: watch::Sender<Option<Duration>>,
 }
 
-/// Sends the messages of one topic from any thread, also after this node has left. The recipient
+/// Sends messages from any thread, also after this node has left. The recipient
 /// gets a [`Report::Message`], unless the message is lost.
 pub struct MessageSender {
-    topic: Topic,
     channel: Arc<SealedChannel>,
     address: watch::Receiver<SocketAddr>,
 }
 
 impl MessageSender {
-    /// Sends a message of at most 64 KiB to each recipient.
-    pub fn send(&self, message: &[u8], recipients: &[SocketAddr]) {
+    /// Sends a message of at most 64 KiB.
+    pub fn send(&self, message: &[u8], to: SocketAddr) {
         let own = *self.address.borrow();
-        if let Some(bytes) = codec::encode_direct(self.topic, message) {
-            for to in recipients {
-                self.channel.seal_and_send(&bytes, own, *to, Urgency::News);
-            }
+        if let Some(bytes) = codec::encode_direct(message) {
+            self.channel.seal_and_send(&bytes, own, to, Urgency::News);
         }
     }
 }
@@ -209,10 +204,9 @@ impl Gossip {
         Ok(gossip)
     }
 
-    /// A sender for the messages of one topic.
-    pub fn message_sender(&self, topic: Topic) -> MessageSender {
+    /// A sender for the messages that bypass chitchat.
+    pub fn message_sender(&self) -> MessageSender {
         MessageSender {
-            topic,
             channel: Arc::clone(&self.channel),
             address: self.address.subscribe(),
         }
@@ -238,7 +232,7 @@ impl Gossip {
             if published.get(&key).map_or("", String::as_str) == value {
                 continue;
             }
-            if is_valid_key(&key) && is_valid_value(&value) {
+            if keys::is_known(&key) && is_valid_value(&value) {
                 published.insert(key, value);
                 self.shared.values_changed.notify_one();
             } else {

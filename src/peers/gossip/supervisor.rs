@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::Report;
 use super::context::Context;
-use super::directory::MAX_GENERATION;
 use super::instance::{self, Failure, InstanceExit};
+use super::limits::MAX_GENERATION;
 
 /// Returns the time in milliseconds since the epoch.
 pub(super) type WallClock = Box<dyn Fn() -> u64 + Send + Sync>;

@@ -261,13 +261,14 @@ impl Socket for SealedSocket {
                 return std::future::pending().await;
             };
             if let Some((member, body)) = self.channel.open(&datagram, from, self.address) {
-                if let Some((topic, message)) = codec::decode_direct(&body) {
-                    (self.channel.report)(Report::Message {
-                        topic,
-                        member,
-                        from,
-                        message,
-                    });
+                if codec::is_direct(&body) {
+                    if let Some(message) = codec::decode_direct(&body) {
+                        (self.channel.report)(Report::Message {
+                            member,
+                            from,
+                            message,
+                        });
+                    }
                 } else if let Some(message) = self.codec.decode(&body) {
                     return Ok((from, message));
                 } else {

@@ -5,9 +5,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use chitchat::{Chitchat, ChitchatId, Heartbeat, NodeState};
 
-use super::directory::{
-    Directory, Entry, LEFT, MAX_MEMBERS, MAX_VALUES_SIZE, STATE, is_valid_id, valid_values,
-};
+use super::limits::{MAX_MEMBERS, is_valid_id, valid_values};
+use chinthe_cluster::publish::keys::STATE;
+use chinthe_cluster::publish::{Directory, Entry, LEFT};
 
 pub(super) struct View {
     pub(super) directory: Directory,
@@ -45,8 +45,8 @@ const MAX_VERSION: u64 = 1 << 62;
 /// Each member with some earlier instances, which chitchat removes after a minute. Each restart
 /// and upgrade adds one.
 const MAX_INSTANCES: usize = 8 * MAX_MEMBERS;
-/// Of all members' keys and values, in bytes. 64 nodes with 1,000 overrides have about half of it.
-const MAX_TOTAL_SIZE: usize = 16 * MAX_VALUES_SIZE;
+/// Of all instances' keys and values, in bytes, also of those that this version doesn't know.
+const MAX_TOTAL_SIZE: usize = 96 << 20;
 
 impl View {
     /// `published` are this node's values. Members that were live in the directory `before` have
@@ -90,7 +90,7 @@ impl View {
         let mut members: Vec<(&ChitchatId, &NodeState)> = latest.into_values().collect();
         // All nodes compare the same numbers, so only the latest ones find the cluster full.
         let earlier = members.iter().filter(|(id, state)| {
-            let is_running = live.contains(id) && state.get(STATE) != Some(LEFT);
+            let is_running = live.contains(id) && state.get(STATE.name()) != Some(LEFT);
             is_running && (id.generation_id, &id.node_id) < (own_id.generation_id, &own_id.node_id)
         });
         let is_cluster_full = earlier.count() >= MAX_MEMBERS;

@@ -106,10 +106,6 @@ pub struct Sources {
     pub names: HostNames,
 }
 
-/// How long a command waits until the running nodes have confirmed its override. With the default
-/// times, a node that has just lost its power counts as dead before that.
-pub const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);
-
 /// The longest time for which a node waits for the others' answers to a question about clients.
 pub const QUESTION_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -156,6 +152,9 @@ pub enum OverrideRefused {
     /// The override is set, but these running nodes have not confirmed it.
     #[error("the override is set, but `{}` has not confirmed it, and may go on without it", .0.join("`, `"))]
     Unconfirmed(Vec<String>),
+    /// The override is set on all other nodes.
+    #[error("the override is set, but `{}` runs another version of chinthe, and gets it only when all nodes have one version", .0.join("`, `"))]
+    OtherVersion(Vec<String>),
     /// The node may not be switched off or would not be the best holder of the VIP, a block has all
     /// clients of a service, or a timed override would end one that has no end.
     #[error("{reason}")]

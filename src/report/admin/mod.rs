@@ -37,16 +37,16 @@ pub use client::{
     follow_events, forget, reload, report_refusal, set_override, upgrade,
 };
 pub use daemon::{
-    AdoptRequest, AdoptResult, CONFIRMATION_TIMEOUT, Daemon, Listed, OverrideRefused,
-    OverrideResult, QUESTION_TIMEOUT, ReloadResult, ReloadScope, Reloaded, RequestCounts, Sources,
+    AdoptRequest, AdoptResult, Daemon, Listed, OverrideRefused, OverrideResult, QUESTION_TIMEOUT,
+    ReloadResult, ReloadScope, Reloaded, RequestCounts, Sources,
 };
 pub use event_store::{LogPosition, VersionVector};
 pub use events::{EventList, EventLog, LogChanges, StoredEvent};
 pub use host_names::HostNames;
 pub use overrides::{
-    MAX_DURATION, MAX_REASON, OverrideEntry, OverrideList, OverrideReply, OverrideRequest,
-    OverrideSetting, network_text, parse_backend, parse_client, parse_close_after, parse_node,
-    parse_override_duration, parse_reason, parse_vip, target_text,
+    OverrideEntry, OverrideList, OverrideReply, OverrideRequest, OverrideSetting, network_text,
+    parse_backend, parse_client, parse_close_after, parse_node, parse_override_duration,
+    parse_reason, parse_vip, target_text,
 };
 pub use server::{Listeners, NodeListener, serve};
 pub use tls::Certificate;

@@ -9,12 +9,12 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::daemon::{
-    AdoptRequest, CONFIRMATION_TIMEOUT, Daemon, Listed, OverrideRefused, QUESTION_TIMEOUT,
-    ReloadResult,
+    AdoptRequest, Daemon, Listed, OverrideRefused, QUESTION_TIMEOUT, ReloadResult,
 };
 use super::http::{JSON, Reply, closing, is_media_type, json, parameter, problem, reply};
 use super::overrides::OverrideRequest;
 use crate::status::ClientFilter;
+use chinthe_cluster::CONFIRMATION_TIMEOUT;
 use chinthe_config::{is_name, parse_network};
 
 /// The largest request body, in bytes. A valid request for an override has about 200.
@@ -93,9 +93,9 @@ pub(super) async fn set_override(
         Some(Err(refused @ (OverrideRefused::TooMany | OverrideRefused::TooManyBlocks))) => {
             unavailable(&refused.to_string())
         }
-        Some(Err(failed @ OverrideRefused::Unconfirmed(_))) => {
-            problem(StatusCode::GATEWAY_TIMEOUT, &failed.to_string())
-        }
+        Some(Err(
+            failed @ (OverrideRefused::Unconfirmed(_) | OverrideRefused::OtherVersion(_)),
+        )) => problem(StatusCode::GATEWAY_TIMEOUT, &failed.to_string()),
         None => unavailable(
             "the node is too busy or is stopping, so the override may be set or not: try again",
         ),

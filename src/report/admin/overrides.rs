@@ -13,18 +13,15 @@ use crate::status::list;
 use chinthe_config::{
     Failure, IpNet, duration_text, is_control, is_name, parse_duration, parse_network,
 };
-use chinthe_core::{AdminState, OverrideTarget, OverrideValue};
+use chinthe_core::{
+    AdminState, MAX_OVERRIDE_DURATION, MAX_OVERRIDE_TEXT, OverrideTarget, OverrideValue,
+};
 use chinthe_wire::member_id;
 
 const MIN_DURATION: Duration = Duration::from_secs(1);
-/// The longest time in an override.
-pub const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// The highest weight of a backend, as in the configuration.
 const MAX_WEIGHT: u16 = 256;
-
-/// The longest reason of an override, in bytes of UTF-8. Each node has the reasons of all overrides.
-pub const MAX_REASON: usize = 200;
 
 /// Stands for all services in place of a service's name.
 const ALL_SERVICES: &str = "*";
@@ -238,20 +235,20 @@ impl OverrideRequest {
 
 /// Reads the duration of an override, such as `30m`.
 pub fn parse_override_duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text, MIN_DURATION, MAX_DURATION)
+    parse_duration(text, MIN_DURATION, MAX_OVERRIDE_DURATION)
 }
 
 /// Reads the time after which the connections of a backend are closed. It may be `0s`.
 pub fn parse_close_after(text: &str) -> Result<Duration, String> {
-    parse_duration(text, Duration::ZERO, MAX_DURATION)
+    parse_duration(text, Duration::ZERO, MAX_OVERRIDE_DURATION)
 }
 
 /// Reads the reason of an override: one short line.
 pub fn parse_reason(text: &str) -> Result<String, String> {
     let text = text.trim();
-    if text.len() > MAX_REASON {
+    if text.len() > MAX_OVERRIDE_TEXT {
         Err(format!(
-            "it has {} bytes, and the limit is {MAX_REASON}",
+            "it has {} bytes, and the limit is {MAX_OVERRIDE_TEXT}",
             text.len()
         ))
     } else if text.contains(is_control) {

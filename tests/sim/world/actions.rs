@@ -32,6 +32,7 @@ impl World {
     pub(crate) fn carry_out(&mut self, index: usize, output: Output) {
         let now = self.now;
         self.daemon_mut(index).work.1 += 1;
+        self.daemon_mut(index).gossip.view.handle_output(&output);
         if self.common.has_one_writer
             && output == Output::PoolsChanged
             && let Some(daemon) = &self.machines[index].daemon
@@ -53,7 +54,7 @@ impl World {
                 let local = self.local(index);
                 self.daemon_mut(index).order(vip, order, local);
             }
-            Output::SharesChanged { .. } | Output::RosterChanged | Output::CheckChanged { .. } => {}
+            Output::SharesChanged { .. } | Output::MemberRemoved { .. } => {}
             Output::CountConnections { vip, reset } => {
                 let local = self.local(index);
                 let daemon = self.daemon_mut(index);
@@ -100,6 +101,8 @@ impl World {
                 self.trace.transition(now, index, &transition);
             }
             Output::PoolsChanged
+            | Output::RosterChanged
+            | Output::CheckChanged { .. }
             | Output::TryNeighbour { .. }
             | Output::SuspectPort { .. }
             | Output::ResetClients(_)
@@ -118,7 +121,6 @@ impl World {
             Output::BackendSharesChanged
             | Output::CountBackendLoads
             | Output::ProbeConnections { .. } => {}
-            Output::MemberRemoved { member } => self.forget_views(index, member),
             Output::Conflict { vip, by } => {
                 self.trace.note(now, || {
                     format!("n{} conflict with {by:?} over vip{}", index + 1, vip.0)

@@ -59,6 +59,10 @@ pub(crate) struct Daemon {
     /// Inputs from the daemon's other threads.
     pub(crate) inputs: VecDeque<Input>,
     pub(crate) gossip: Gossip,
+    /// The latest command of an operator.
+    pub(crate) command: Option<chinthe_core::OverrideStamp>,
+    /// It leaves gossip when that command is confirmed.
+    may_leave: bool,
     /// For each VIP: when its last connection ends after this node has lost it.
     pub(crate) connections_until: Vec<Time>,
     /// The running path checks, and their last results.
@@ -96,6 +100,8 @@ impl Daemon {
             datagrams: VecDeque::new(),
             inputs: VecDeque::new(),
             gossip: Gossip::new(machines, now),
+            command: None,
+            may_leave: false,
             connections_until: vec![Time::ZERO; vips],
             path_checks: BTreeMap::new(),
             advertised: Vec::new(),
@@ -138,8 +144,15 @@ impl World {
                 RoundStep::Output(output) => self.carry_out(index, output),
                 RoundStep::SendOrders => self.send_orders(index),
                 RoundStep::Guard(action) => self.supervise_guard(index, action),
-                RoundStep::Paused(_) | RoundStep::Report | RoundStep::CloseListeners => {}
-                RoundStep::LeaveGossip => self.leave_gossip(index),
+                RoundStep::Paused(_) | RoundStep::CloseListeners => {}
+                RoundStep::Report | RoundStep::LeaveGossip => {
+                    self.update_endpoint(index);
+                    self.daemon_mut(index).may_leave |= step == RoundStep::LeaveGossip;
+                    if self.daemon_mut(index).may_leave && !self.awaits_confirmation(index) {
+                        self.daemon_mut(index).may_leave = false;
+                        self.leave_gossip(index);
+                    }
+                }
                 RoundStep::Exit => {
                     self.trace
                         .note(self.now, || format!("n{} has stopped", index + 1));
@@ -163,12 +176,13 @@ impl World {
             core,
             supervisor,
             pending,
+            may_leave,
             ..
         } = self.daemon_mut(index);
         if pending.is_some() {
             return pending.take();
         }
-        let step = round.next_step(core, supervisor, true, local);
+        let step = round.next_step(core, supervisor, !*may_leave, local);
         if self.traps.steps.is_none() && self.machines[index].stall.is_none() {
             return Some(step);
         }
@@ -224,9 +238,14 @@ impl World {
     fn read_inputs(&mut self, index: usize) {
         while let Some(input) = self.daemon_mut(index).inputs.pop_front() {
             self.daemon_mut(index).is_stopping |= input == Input::Node(NodeInput::Shutdown);
+            if let Input::Command { entry, .. } = &input {
+                let daemon = self.daemon_mut(index);
+                daemon.command = Some(entry.stamp);
+                daemon.gossip.view.record_command(entry.stamp);
+            }
             self.record(index, input);
         }
-        self.report_synced(index);
+        self.poll_view(index);
     }
 
     /// The coming decision has the same outputs as one that skips no VIP. A pause of no length only
@@ -400,14 +419,14 @@ impl World {
         });
         daemon.core.reload(settings, local);
         daemon.supervisor.reload(daemon.core.node().timing, false);
+        daemon.gossip.view.handle_reload();
         self.schedule_publication(index);
-        self.read_entries_again(index);
         self.run_daemon(index);
     }
 
     /// A new daemon takes over from a running one, with its sockets. It replaces the guard.
     pub(crate) fn upgrade(&mut self, index: usize) {
-        let local = self.local(index);
+        let (now, local) = (self.now, self.local(index));
         let machine = &self.machines[index];
         let is_at_rest = |old: &Daemon| {
             old.core.can_save_state_for_upgrade(local)
@@ -466,8 +485,10 @@ impl World {
         daemon.guard = None;
         daemon.guard_lost = false;
         (daemon.path_checks, daemon.reports, daemon.orders) = Default::default();
+        daemon.command = None;
+        daemon.gossip.upgrade(now);
         self.report_host(index);
-        self.read_entries_again(index);
+        self.pass_directory_to_view(index);
         self.run_daemon(index);
     }
 

@@ -1,24 +1,22 @@
-//! Gossip: every node publishes its health checks and the operator overrides, and they reach the
-//! others late, in any order and through third nodes.
+//! What runs around the crate `cluster`: its messages, and a stand-in for chitchat, by which each
+//! node's values reach the others late, in any order and through third nodes.
 //!
 //! A round has three messages, as in chitchat: a request, the reply with everything that the other
 //! node knows, and the rest, if the other node lacks something. So nothing spreads between two
-//! nodes of which one can't receive the other. The reading of the entries works like the driver's.
+//! nodes of which one can't receive the other.
 
-use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chinthe_core::{
-    Input, MemberId, MemberState, OverrideHistory, Overrides, StoredOverrides, Time, Verdict,
-};
+use chinthe_cluster::publish::{self, Directory, LEFT, Values, keys};
+use chinthe_cluster::{Action, ClusterView, Endpoint, NodeState};
+use chinthe_core::{MemberId, Time};
 
-use crate::world::daemon::Daemon;
-use crate::world::machine::{SERVICE_ID, member};
+use crate::world::machine::{address, member, node_name};
 use crate::world::{Event, World};
-use chinthe_core::HealthInput;
-use chinthe_core::NodeInput;
 
+const PORT: u16 = 7780;
 /// A node from which no gossip has arrived for this many intervals counts as dead.
 const DEAD_AFTER: u32 = 8;
 /// The usual time for encoding, encryption and two threads, at most.
@@ -27,7 +25,7 @@ const DELAY: Duration = Duration::from_millis(10);
 const LATE: u32 = 30;
 const LATE_DELAY: Duration = Duration::from_millis(800);
 
-/// The gossip thread of one daemon.
+/// The gossip thread and the endpoint of one daemon.
 #[derive(Debug, Clone)]
 pub(crate) struct Gossip {
     runs: bool,
@@ -35,30 +33,21 @@ pub(crate) struct Gossip {
     entries: Vec<Option<Entry>>,
     /// When a message of each machine last arrived.
     last_seen_at: Vec<Time>,
+    /// What the next publication has.
+    values: Values,
     published_at: Time,
     is_publication_scheduled: bool,
-    /// The verdicts of each machine that the core has received.
-    reported_views: BTreeMap<usize, Vec<Verdict>>,
-    synced: bool,
+    pub(crate) view: ClusterView,
+    endpoint: Endpoint<()>,
+    endpoint_wakes_at: Option<Time>,
 }
 
-/// A machine's published state. The latest incarnation's latest version counts.
+/// A machine's published values. The latest incarnation's latest version counts.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     incarnation: u64,
     version: u64,
-    state: Arc<PublishedState>,
-    /// The overrides of `state` in the form in which they travel.
-    overrides: Arc<StoredOverrides>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct PublishedState {
-    left: bool,
-    config: u64,
-    /// One for each backend, in the file's order. A witness has none.
-    verdicts: Option<Vec<Verdict>>,
-    overrides: Overrides,
+    values: Arc<Values>,
 }
 
 /// A message between two gossip threads.
@@ -67,6 +56,8 @@ pub(crate) enum GossipMessage {
     Request,
     Reply(Arc<[Option<Entry>]>),
     Rest(Arc<[Option<Entry>]>),
+    /// From one endpoint to another.
+    Direct(Vec<u8>),
 }
 
 impl Entry {
@@ -77,22 +68,8 @@ impl Entry {
     }
 }
 
-impl PublishedState {
-    fn of(index: usize, daemon: &Daemon, config: u64) -> Self {
-        let service = daemon.core.services().first();
-        let verdicts = service.map(|s| {
-            s.backends()
-                .iter()
-                .map(|b| b.member_verdicts().get(member(index)))
-                .collect()
-        });
-        Self {
-            left: false,
-            config,
-            verdicts,
-            overrides: daemon.core.overrides().clone(),
-        }
-    }
+fn id_of(name: &str) -> MemberId {
+    member(name[1..].parse::<usize>().expect("a name such as n1") - 1)
 }
 
 impl Gossip {
@@ -101,11 +78,54 @@ impl Gossip {
             runs: true,
             entries: vec![None; machines],
             last_seen_at: vec![Time::ZERO; machines],
+            values: Values::new(),
             published_at: now,
             is_publication_scheduled: false,
-            reported_views: BTreeMap::new(),
-            synced: false,
+            view: ClusterView::new(id_of, 0),
+            endpoint: Endpoint::new(NodeState::default(), (), now.as_nanos(), Time::ZERO),
+            endpoint_wakes_at: None,
         }
+    }
+
+    /// The new daemon of an upgrade has a view and an endpoint of its own.
+    pub(crate) fn upgrade(&mut self, now: Time) {
+        let new = Self::new(0, now);
+        (self.view, self.endpoint) = (new.view, new.endpoint);
+    }
+
+    fn directory(&self, own: usize) -> Directory {
+        let others = self
+            .entries
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| *index != own);
+        let members = others.filter_map(|(index, entry)| {
+            let entry = entry.as_ref()?;
+            let entry = publish::Entry {
+                address: (address(index), PORT).into(),
+                generation: entry.incarnation,
+                live: true,
+                values: Arc::clone(&entry.values),
+            };
+            Some((node_name(index), entry))
+        });
+        Directory {
+            members: members.collect(),
+        }
+    }
+
+    /// Returns whether the own entry has changed.
+    fn publish(&mut self, own: usize, incarnation: u64) -> bool {
+        let entry = self.entries[own].as_ref();
+        if entry.is_some_and(|entry| *entry.values == self.values) {
+            return false;
+        }
+        self.entries[own] = Some(Entry {
+            incarnation,
+            version: entry.map_or(1, |entry| entry.version + 1),
+            values: Arc::new(self.values.clone()),
+        });
+        true
     }
 
     fn all_entries(&self) -> Arc<[Option<Entry>]> {
@@ -123,6 +143,7 @@ impl World {
             return;
         };
         let incarnation = daemon.incarnation;
+        self.update_endpoint(index);
         self.update_own_entry(index);
         let delay = self.gossip_random.up_to(interval);
         self.schedule_in(
@@ -211,52 +232,28 @@ impl World {
         }
     }
 
-    /// Returns whether the state has changed.
+    /// Returns whether the values have changed.
     fn update_own_entry(&mut self, index: usize) -> bool {
         let now = self.now;
-        let clocks = (self.local(index), self.wall_clock(index));
-        let config = self.machines[index].config;
         let Some(daemon) = &mut self.machines[index].daemon else {
             return false;
         };
-        daemon.gossip.is_publication_scheduled = false;
-        daemon.gossip.published_at = now;
-        let state = PublishedState::of(index, daemon, config);
-        let own = daemon.gossip.entries[index].as_ref();
-        if own.is_some_and(|own| *own.state == state) {
-            return false;
-        }
-        let incarnation = daemon.incarnation;
-        let version = own.map_or(1, |own| own.version + 1);
-        daemon.gossip.entries[index] = Some(Entry {
-            incarnation,
-            version,
-            overrides: StoredOverrides::new(&state.overrides, clocks.0, clocks.1).into(),
-            state: Arc::new(state),
-        });
-        true
+        let gossip = &mut daemon.gossip;
+        (gossip.is_publication_scheduled, gossip.published_at) = (false, now);
+        gossip
+            .values
+            .extend(gossip.view.own_values(&daemon.core, None));
+        gossip.publish(index, daemon.incarnation)
     }
 
-    /// A daemon that stops sends its last state to all nodes that it reaches.
+    /// A daemon that stops sends its last values to all nodes that it reaches.
     pub(crate) fn leave_gossip(&mut self, index: usize) {
-        let clocks = (self.local(index), self.wall_clock(index));
-        let Some(daemon) = &mut self.machines[index].daemon else {
+        let daemon = self.machines[index].daemon.as_mut();
+        let Some(daemon) = daemon.filter(|daemon| daemon.gossip.entries[index].is_some()) else {
             return;
         };
-        let Some(own) = daemon.gossip.entries[index].clone() else {
-            return;
-        };
-        let state = PublishedState {
-            left: true,
-            ..PublishedState::of(index, daemon, own.state.config)
-        };
-        let version = own.version + 1;
-        daemon.gossip.entries[index] = Some(Entry {
-            version,
-            overrides: StoredOverrides::new(&state.overrides, clocks.0, clocks.1).into(),
-            state: Arc::new(state),
-            ..own
-        });
+        daemon.gossip.values.extend([keys::STATE.write(LEFT)]);
+        daemon.gossip.publish(index, daemon.incarnation);
         let entries = daemon.gossip.all_entries();
         if self.gossip_runs(index) {
             for to in 0..self.machines.len() {
@@ -319,7 +316,7 @@ impl World {
         if !self.gossip_runs(index) || !self.machines[index].is_connected() {
             return;
         }
-        let now = self.now;
+        let (now, local) = (self.now, self.local(index));
         let Some(daemon) = &mut self.machines[index].daemon else {
             return;
         };
@@ -343,137 +340,146 @@ impl World {
                 }
             }
             GossipMessage::Rest(theirs) => self.read_entries(index, &theirs),
+            GossipMessage::Direct(message) => {
+                let sender = SocketAddr::new(address(from), PORT);
+                (daemon.gossip.endpoint).receive(member(from), sender, &message, local);
+                self.run_endpoint(index);
+            }
         }
     }
 }
 
-/// The driver's use of the entries.
+/// The wiring of view and endpoint.
 impl World {
-    /// Reads all entries again after a reload: the same verdicts can be for other backends.
-    pub(crate) fn read_entries_again(&mut self, index: usize) {
-        let Some(daemon) = &mut self.machines[index].daemon else {
-            return;
-        };
-        daemon.gossip.reported_views.clear();
-        let known = daemon.gossip.entries.clone();
-        for (other, entry) in daemon.gossip.entries.iter_mut().enumerate() {
-            if other != index {
-                *entry = None;
-            }
-        }
-        self.read_entries(index, &known);
-    }
-
-    /// Stores newer entries, and passes what has changed to the core.
+    /// Stores the newer entries, and passes them to the view.
     fn read_entries(&mut self, index: usize, theirs: &[Option<Entry>]) {
-        let local = self.local(index);
-        let wall_clocks: Vec<u64> = (0..theirs.len()).map(|one| self.wall_clock(one)).collect();
-        let config = self.machines[index].config;
-        let Some(daemon) = &mut self.machines[index].daemon else {
-            return;
-        };
-        let Gossip {
-            entries,
-            reported_views,
-            ..
-        } = &mut daemon.gossip;
-        let mut inputs = Vec::new();
-        for (other, entry) in theirs
-            .iter()
-            .enumerate()
-            .filter(|(other, _)| *other != index)
-        {
-            let Some(entry) = entry
-                .as_ref()
-                .filter(|e| e.is_newer_than(entries[other].as_ref()))
-            else {
-                continue;
-            };
-            entries[other] = Some(entry.clone());
-            let state = &entry.state;
-            // Advertisements show the offset of a member's clock.
-            let knows_clock = daemon.core.members().get(member(other)).is_some();
-            let wall_clock = wall_clocks[if knows_clock { other } else { index }];
-            let copies = &entry.overrides.overrides;
-            for copy in copies {
-                let (target, entry) = copy.clone().resume(local, wall_clock, knows_clock);
-                inputs.push(Input::Override { target, entry });
-            }
-            if *state.overrides.history() != OverrideHistory::default() {
-                inputs.push(Input::OverrideTable {
-                    member: member(other),
-                    history: state.overrides.history().clone(),
-                    stamps: copies.iter().map(|copy| copy.entry.stamp).collect(),
-                });
-            }
-            if state.left {
-                continue;
-            }
-            // A node with another configuration can have other backends, so its verdicts don't
-            // count.
-            let verdicts = state.verdicts.clone().filter(|_| state.config == config);
-            let unknown = || {
-                reported_views
-                    .get(&other)
-                    .map(|last| vec![Verdict::Unknown; last.len()])
-            };
-            if let Some(views) = verdicts.clone().or_else(unknown)
-                && reported_views.get(&other) != Some(&views)
+        let gossip = &mut self.daemon_mut(index).gossip;
+        let mut has_changed = false;
+        for (other, (own, theirs)) in gossip.entries.iter_mut().zip(theirs).enumerate() {
+            if other != index
+                && theirs
+                    .as_ref()
+                    .is_some_and(|one| one.is_newer_than(own.as_ref()))
             {
-                match verdicts {
-                    Some(verdicts) => reported_views.insert(other, verdicts),
-                    None => reported_views.remove(&other),
-                };
-                inputs.push(Input::Health(HealthInput::HealthViews {
-                    member: member(other),
-                    service: SERVICE_ID,
-                    verdicts: views,
-                }));
+                own.clone_from(theirs);
+                has_changed = true;
             }
         }
-        if daemon.gossip.synced && inputs.is_empty() {
-            return;
+        if has_changed {
+            self.pass_directory_to_view(index);
+            self.run_daemon(index);
         }
-        daemon.inputs.extend(inputs);
-        self.run_daemon(index);
     }
 
-    /// Tells the core that it has the cluster's state, once there is an entry of every alive
-    /// member.
-    pub(crate) fn report_synced(&mut self, index: usize) {
-        if self.common.gossip.is_none() {
-            return;
+    pub(crate) fn pass_directory_to_view(&mut self, index: usize) {
+        let gossip = &mut self.daemon_mut(index).gossip;
+        gossip.view.set_directory(gossip.directory(index));
+    }
+
+    /// Passes the inputs of the view to the core.
+    pub(crate) fn poll_view(&mut self, index: usize) {
+        if self.common.gossip.is_some() {
+            let (local, wall_clock) = (self.local(index), self.wall_clock(index));
+            let daemon = self.daemon_mut(index);
+            for input in daemon.gossip.view.poll(&daemon.core, local, wall_clock) {
+                self.record(index, input);
+            }
         }
-        let local = self.local(index);
-        let Some(daemon) = &mut self.machines[index].daemon else {
-            return;
-        };
-        if daemon.gossip.synced {
-            return;
+    }
+
+    /// Ends a round of the control loop: the endpoint gets what has changed.
+    pub(crate) fn update_endpoint(&mut self, index: usize) {
+        if self.common.gossip.is_some() {
+            let local = self.local(index);
+            let daemon = self.daemon_mut(index);
+            if let Some(state) = daemon.gossip.view.take_state(&daemon.core, local) {
+                daemon.gossip.endpoint.update(state, local);
+                self.poll_endpoint(index);
+            }
         }
-        let members = daemon.core.members().iter();
-        let alive: Vec<MemberId> = members
-            .filter(|(_, member)| member.state(local) == MemberState::Alive)
-            .map(|(id, _)| id)
-            .collect();
-        if !alive.is_empty()
-            && alive
-                .iter()
-                .all(|id| daemon.gossip.entries[id.0 as usize].is_some())
+    }
+
+    pub(crate) fn wake_endpoint(&mut self, index: usize, incarnation: u64) {
+        let now = self.now;
+        if !self.has_incarnation(index, incarnation)
+            || self.daemon_mut(index).gossip.endpoint_wakes_at != Some(now)
         {
-            daemon.gossip.synced = true;
-            self.record(index, Input::Node(NodeInput::Synced));
+            return;
+        }
+        self.daemon_mut(index).gossip.endpoint_wakes_at = None;
+        if self.machines[index].daemon_runs() {
+            self.run_endpoint(index);
+        } else {
+            self.wake_endpoint_at(index, now + DELAY);
         }
     }
 
-    /// The core has removed a member, so it needs the member's verdicts again when it comes back.
-    pub(crate) fn forget_views(&mut self, index: usize, of: MemberId) {
-        if let Some(daemon) = &mut self.machines[index].daemon {
-            daemon
-                .gossip
-                .reported_views
-                .retain(|other, _| member(*other) != of);
+    fn run_endpoint(&mut self, index: usize) {
+        if self.poll_endpoint(index) {
+            self.run_daemon(index);
         }
+    }
+
+    /// Returns whether the control loop has news.
+    fn poll_endpoint(&mut self, index: usize) -> bool {
+        let local = self.local(index);
+        let mut has_news = false;
+        for action in self.daemon_mut(index).gossip.endpoint.poll(local) {
+            match action {
+                Action::Send(to, message) => {
+                    let to = (0..self.machines.len()).find(|one| address(*one) == to.ip());
+                    if let Some(to) = to.filter(|_| self.gossip_runs(index)) {
+                        self.send_gossip(index, to, &GossipMessage::Direct(message));
+                    }
+                }
+                Action::Publish(pair) => {
+                    self.daemon_mut(index).gossip.values.extend([pair]);
+                    self.schedule_publication(index);
+                }
+                Action::Report(news) => {
+                    let daemon = self.daemon_mut(index);
+                    daemon.inputs.extend(daemon.gossip.view.handle_news(news));
+                    has_news = true;
+                }
+                Action::Answer(_) | Action::Deliver(..) => unreachable!("no daemon asks here"),
+            }
+        }
+        if let Some(deadline) = self.daemon_mut(index).gossip.endpoint.deadline() {
+            assert!(deadline > local, "the endpoint of n{} spins", index + 1);
+            let at = self.machines[index].clock.global(deadline);
+            self.wake_endpoint_at(index, at.max(self.now) + Duration::from_micros(1));
+        }
+        has_news
+    }
+
+    fn wake_endpoint_at(&mut self, machine: usize, at: Time) {
+        let daemon = self.daemon_mut(machine);
+        let incarnation = daemon.incarnation;
+        if daemon
+            .gossip
+            .endpoint_wakes_at
+            .is_none_or(|known| at < known)
+        {
+            daemon.gossip.endpoint_wakes_at = Some(at);
+            self.schedule_at(
+                at,
+                Event::WakeEndpoint {
+                    machine,
+                    incarnation,
+                },
+            );
+        }
+    }
+
+    /// Whether a running daemon has a command that a running node has not confirmed.
+    pub(crate) fn awaits_confirmation(&self, index: usize) -> bool {
+        let daemon = self.machines[index]
+            .daemon
+            .as_ref()
+            .expect("the daemon runs");
+        let (view, local) = (&daemon.gossip.view, self.local(index));
+        let lacking = |stamp| view.members_without(stamp, &daemon.core, local).next();
+        self.common.gossip.is_some() && daemon.command.and_then(lacking).is_some()
     }
 
     /// A machine's wall clock, in milliseconds since the Unix epoch.

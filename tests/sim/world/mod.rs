@@ -144,6 +144,10 @@ pub(crate) enum Event {
         machine: usize,
         incarnation: u64,
     },
+    WakeEndpoint {
+        machine: usize,
+        incarnation: u64,
+    },
     /// A node publishes its state by gossip.
     PublishState {
         machine: usize,
@@ -583,6 +587,10 @@ impl World {
                 machine,
                 incarnation,
             } => self.gossip(machine, incarnation),
+            Event::WakeEndpoint {
+                machine,
+                incarnation,
+            } => self.wake_endpoint(machine, incarnation),
             Event::PublishState {
                 machine,
                 incarnation,

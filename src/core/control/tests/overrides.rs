@@ -1,7 +1,7 @@
-//! A command's way to the other nodes and through a restart, on `ha1` with a virtual clock.
+//! A command's way through a restart, on `ha1` with a virtual clock.
 
 use super::*;
-use crate::{OverrideHistory, StoredOverrides};
+use crate::StoredOverrides;
 
 fn node() -> TestNode {
     TestNode::holding(settings(100, &["a"], &[]))
@@ -28,28 +28,6 @@ impl TestNode {
     fn count_expiries(&self) -> usize {
         let is_expiry = |output: &&Output| matches!(output, Output::OverrideExpired { .. });
         self.outputs.iter().filter(is_expiry).count()
-    }
-}
-
-#[test]
-fn a_running_member_has_confirmed_a_command_when_its_whole_table_has_seen_it() {
-    let mut node = node();
-    node.receive_from(2, 2, |other| other.hang_timeout = Duration::from_secs(60));
-    let mut histories = vec![OverrideHistory::default()];
-    let stamps = [100, 200].map(|wall_clock| {
-        let stamp = node.command(wall_clock, None);
-        histories.push(node.core.overrides().history().clone());
-        stamp
-    });
-    for (history, expected) in histories.into_iter().zip([[1, 1], [0, 1], [0, 0]]) {
-        node.handle(Input::OverrideTable {
-            member: MemberId(2),
-            history,
-            stamps: BTreeSet::new(),
-        });
-        let missing =
-            stamps.map(|stamp| node.core.members_without_override(stamp, node.now).count());
-        assert_eq!(missing, expected);
     }
 }
 

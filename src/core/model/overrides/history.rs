@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::OverrideStamp;
 use crate::model::MemberId;
 
-/// This many ranges fit into one value of gossip. Beyond that, the oldest ones are joined.
+/// Beyond this many ranges, the oldest ones are joined.
 const MAX_RANGES: usize = 150;
 
 /// Which overrides a table has ever had. All times are those of stamps.
@@ -33,6 +33,11 @@ impl OverrideHistory {
     /// Whether this override has ended, given that the table lacks it.
     pub(super) fn has_evicted(&self, stamp: OverrideStamp) -> bool {
         stamp.milliseconds < self.evicted_before && self.has_seen(stamp)
+    }
+
+    /// All ends that any node has evicted are from before this time.
+    pub fn evicted_before(&self) -> u64 {
+        self.evicted_before
     }
 
     /// The latest time in the history.

@@ -22,6 +22,11 @@ pub use self::table::{AddressOverrides, MAX_OVERRIDES, MAX_TABLE_ENTRIES, Overri
 
 use crate::model::{MemberId, OverrideStamp, Time};
 
+/// The longest time in an override.
+pub const MAX_OVERRIDE_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
+/// The longest reason or author of an override, in bytes of UTF-8. Each node has those of all overrides.
+pub const MAX_OVERRIDE_TEXT: usize = 200;
+
 /// The `writer` of a tombstone, which no operator has set. It is the lowest id, so an operator's
 /// override with the same time wins.
 const NO_WRITER: MemberId = MemberId(0);

@@ -1,13 +1,9 @@
 //! How values become the text of gossip, for all subjects.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-/// The maximum length, in bytes of JSON, of a problem or of a reload answer in gossip.
-pub(super) const MAX_TEXT_LENGTH: usize = 1500;
 
 /// A configuration error is cut to this many characters for gossip. JSON needs up to six bytes for
 /// one character.
@@ -18,22 +14,6 @@ const MAX_ERROR_LENGTH: usize = 200;
 pub(super) fn to_ascii_json(value: &impl Serialize) -> String {
     let json = serde_json::to_string(value).unwrap_or_default();
     json.replace(|c: char| !(c == ' ' || c.is_ascii_graphic()), "?")
-}
-
-/// Like [`to_ascii_json`], for a value whose text has to arrive whole. That needs up to three bytes for
-/// each byte of UTF-8.
-pub(super) fn to_escaped_json(value: &impl Serialize) -> String {
-    let mut escaped = String::new();
-    for unit in serde_json::to_string(value)
-        .unwrap_or_default()
-        .encode_utf16()
-    {
-        match u8::try_from(unit) {
-            Ok(byte @ b' '..=b'~') => escaped.push(byte.into()),
-            _ => write!(escaped, "\\u{unit:04x}").expect("a String accepts all text"),
-        }
-    }
-    escaped
 }
 
 pub(super) fn parse_json_value<T: DeserializeOwned>(

@@ -117,7 +117,7 @@ pub(crate) fn parse_reload_answer(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::gossip_keys::encoding::MAX_TEXT_LENGTH;
+    const MAX_TEXT_LENGTH: usize = 1500;
 
     #[test]
     fn a_question_about_many_removals_and_its_answer_fit_into_a_value() {
@@ -169,7 +169,7 @@ mod tests {
             reload_answer_gossip_values([("ha1".to_owned(), answer)].into()).remove(0),
         ]);
         for value in values.values() {
-            assert!(value.len() <= chinthe_peers::gossip::MAX_VALUE_LENGTH);
+            assert!(value.len() <= chinthe_cluster::publish::MAX_VALUE_LENGTH);
         }
         let clients = parse_reload_answer(&values, "ha1")
             .unwrap()

@@ -13,7 +13,6 @@ use crate::upgrade::{
 };
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::{Input, NodeInput, Time};
-use chinthe_peers::gossip::Directory;
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Role;
 use chinthe_proxy::Forwarded;
@@ -241,9 +240,8 @@ pub(in crate::driver) fn retire_old_daemon(
 ) -> ReplacedDaemon {
     driver.admin.pause.send_replace(true);
     driver.services.proxy.set_forwarded(Forwarded::default());
+    driver.network.link.retire();
     drop(driver.network.gossip);
-    // Only the new daemon may send on the channel of gossip from now on.
-    driver.report.events.set_peers(&Directory::default());
     let running = await_running(&mut new.link);
     if let Ok((false, _)) = running {
         driver.services.forwarding.stop();

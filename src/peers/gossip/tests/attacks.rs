@@ -268,10 +268,7 @@ async fn invented_nodes_do_not_displace_members_from_the_directory() {
         sleep(Duration::from_millis(100)).await;
     }
     let directory = peers[0].directory();
-    assert_eq!(
-        directory.members.len(),
-        super::super::directory::MAX_MEMBERS
-    );
+    assert_eq!(directory.members.len(), super::super::limits::MAX_MEMBERS);
     assert!(directory.members["node2"].live && directory.members["node3"].live);
     assert!(peers[0].has_reported(|report| matches!(
         report,

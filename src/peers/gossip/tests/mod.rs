@@ -364,12 +364,7 @@ async fn the_values_of_the_largest_configuration_reach_the_other_nodes() {
     };
     let mut values = vec![("h".to_owned(), "U".repeat(chinthe_config::MAX_BACKENDS))];
     values.push(("num".into(), "-32768,".repeat(chinthe_config::MAX_CHECKS)));
-    for (prefix, count, length) in [
-        ("work", 16, 4260),
-        ("adm", 100, 210),
-        ("pb", 10, 512),
-        ("rl", 63, 512),
-    ] {
+    for (prefix, count, length) in [("work", 16, 4260), ("off", 6, 4000), ("pb", 10, 512)] {
         values.extend((0..count).map(|slot| {
             (
                 format!("{prefix}/{slot}"),

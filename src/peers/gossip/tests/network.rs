@@ -146,7 +146,7 @@ impl Peer {
         self.directory()
             .members
             .get(name)
-            .is_some_and(super::super::Entry::has_left)
+            .is_some_and(chinthe_cluster::publish::Entry::has_left)
     }
 
     pub(super) fn has_reported(&self, condition: impl Fn(&Report) -> bool) -> bool {

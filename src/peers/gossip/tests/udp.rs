@@ -28,7 +28,7 @@ impl Node {
         let sending = socket.try_clone().unwrap();
         let send = Box::new(move |datagram: &[u8], to, _| drop(sending.send_to(datagram, to)));
         let gossip = Arc::new(Gossip::start(settings, send, report).unwrap());
-        gossip.publish([(STATE.into(), "up".into())]);
+        gossip.publish([keys::STATE.write("running")]);
         let receiving = socket.try_clone().unwrap();
         let handle = Arc::clone(&gossip);
         let driver = thread::spawn(move || {

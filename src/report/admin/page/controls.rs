@@ -5,9 +5,10 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 
 use super::with_names;
-use crate::admin::overrides::{MAX_REASON, OverrideList, OverrideSetting};
+use crate::admin::overrides::{OverrideList, OverrideSetting};
 use crate::status::goal::Goal;
 use crate::status::{AdminState, Status, Vip};
+use chinthe_core::MAX_OVERRIDE_TEXT;
 use chinthe_core::OverrideTarget;
 
 /// The buttons that set a node or a backend to drain, maint or ready. The dialog shows `warning`
@@ -133,7 +134,7 @@ pub(super) fn dialog() -> Markup {
                     @for duration in ["10m", "30m", "2h", "8h"] { option value=(duration) { (duration) } }
                 }
             }
-            label { "Reason " input #confirm-reason type="text" maxlength=(MAX_REASON) autocomplete="off"; }
+            label { "Reason " input #confirm-reason type="text" maxlength=(MAX_OVERRIDE_TEXT) autocomplete="off"; }
             p.choice {
                 button #confirm-no type="button" { "Cancel" }
                 button #confirm-yes type="button" { "Confirm" }

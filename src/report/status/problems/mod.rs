@@ -281,6 +281,9 @@ problems! {
     ConfigurationDiffers(member: String, address: IpAddr, older: Option<String>) "configuration_differs" Degraded Kept after 5 s:
         "A member has another configuration."
         => cluster::configuration_differs;
+    TablesDiffer(member: String, table: String) "tables_differ" Degraded Gossiped after 0 s:
+        "Two nodes of one version have kept different overrides or events for half a minute."
+        => storage::tables_differ;
     ClocksDiffer(member: String, difference: Duration) "clocks_differ" Degraded Kept after 3 s:
         "The clocks of two nodes differ."
         => cluster::clocks_differ;
@@ -402,6 +405,7 @@ impl Problem {
             | Self::OneWayTraffic { member, .. }
             | Self::ConfigurationDiffers { member, .. }
             | Self::ClocksDiffer { member, .. }
+            | Self::TablesDiffer { member, .. }
             | Self::NodeStopped { member } => SubjectKind::Member.named(member),
             Self::VipWithoutHolder { vip, .. }
             | Self::VipConflict { vip, .. }

@@ -53,6 +53,13 @@ pub(crate) fn state_not_stored(node: &str, directory: &str, error: &Option<Strin
     )
 }
 
+pub(crate) fn tables_differ(node: &str, member: &str, table: &str) -> Wording {
+    Wording::of_node(
+        format!("`{node}` and `{member}` keep different {table}, although they exchange them"),
+        "compare `chinthe status` on both; look for lost packets between them, and end overrides if there are thousands",
+    )
+}
+
 pub(crate) fn state_directory_missing(node: &str, directory: &str, error: &str) -> Wording {
     Wording::of_node(
         format!(

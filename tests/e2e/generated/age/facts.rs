@@ -7,9 +7,10 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use chinthe_cluster::publish::Directory;
 use chinthe_core::Incarnation;
 use chinthe_lab::{Lab, Node};
-use chinthe_peers::gossip::{Directory, Gossip, Report};
+use chinthe_peers::gossip::{Gossip, Report};
 use chinthe_peers::{Identity, PORT};
 use chinthe_wire::random;
 use chinthe_wire::seal::{Keyring, MAX_DATAGRAM};
@@ -175,7 +176,6 @@ pub(super) fn of_gossip(lab: &Lab, world: &World) -> Result<Facts, Box<dyn Error
             let counts = match key.split_once('/') {
                 Some((_, slot)) if slot.parse::<u8>().is_err() => true,
                 Some(("work", _)) => false,
-                Some(("adm" | "ov", _)) => !value.is_empty() && !value.contains(r#""writer":0}"#),
                 Some(("off", _)) => value.contains(r#""is_forgotten":false,"has_stopped":false"#),
                 _ => !value.is_empty() && !value.contains("node_late"),
             };
