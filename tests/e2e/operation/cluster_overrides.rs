@@ -23,7 +23,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(the_wait_for_a_drained_backend_outlasts_an_upgrade_and_fails_without_the_other_node)
         .long(),
     test_fn!(a_thousand_overrides_apply_and_their_evicted_ends_reach_a_node_that_was_off).heavy(),
-    test_fn!(beside_the_previous_release_many_overrides_cost_no_view_and_no_drain).long(),
+    test_fn!(beside_the_previous_release_its_many_overrides_cost_no_view_and_no_count).long(),
 ];
 
 /// Requests per node, enough to reach both backends if both were used.
@@ -423,7 +423,7 @@ fn a_thousand_overrides_apply_and_their_evicted_ends_reach_a_node_that_was_off(
     Ok(())
 }
 
-fn beside_the_previous_release_many_overrides_cost_no_view_and_no_drain(
+fn beside_the_previous_release_its_many_overrides_cost_no_view_and_no_count(
     sandbox: Sandbox,
 ) -> Outcome {
     const INSTALLED: &str = "/run/chinthe/previous";
@@ -444,15 +444,13 @@ fn beside_the_previous_release_many_overrides_cost_no_view_and_no_drain(
     })?;
     ha2.start()?;
     crate::support::problems::await_none(&lab, &["ha1", "ha2"])?;
-    set_many(ha2, 300, r#""weight":2"#)?;
-    let output = ha2
-        .command()
-        .args(["drain", "--node", "ha1"])
-        .exit_with(&[0])?;
-    assert!(
-        output.contains("ha2 now holds") && output.contains("version 0.7.0 on `ha1`"),
-        "{output}"
-    );
+    // The old node publishes each of these, although the new one confirms none.
+    ha2.terminate()?;
+    ha2.wait_exit(WAIT_TIMEOUT)?;
+    set_many(ha1, 300, r#""weight":2"#)?;
+    ha2.start()?;
+    crate::support::problems::await_none(&lab, &["ha1", "ha2"])?;
+    assert_eq!([ha1, ha2].map(count_overrides), [Some(300), None]);
     let _open = lab
         .machine("client")?
         .namespace()
@@ -462,12 +460,14 @@ fn beside_the_previous_release_many_overrides_cost_no_view_and_no_drain(
         .machine("client")?
         .namespace()
         .within(|| TcpStream::connect(TARGET))?;
-    lab.wait_for("the view and the count of ha2", WAIT_TIMEOUT, || {
-        let count = ha1
-            .status()
-            .map(|status| status["services"][0]["connections_elsewhere"].as_u64());
-        count.is_ok_and(|count| count > Some(0))
-            && backend(ha1, "web1").is_ok_and(|web1| web1["views"]["ha2"] == "down")
+    lab.wait_for("both views, and the holder's count", WAIT_TIMEOUT, || {
+        let sees_count = |node: &Node| {
+            let status = node.status();
+            status.is_ok_and(|one| one["services"][0]["connections_elsewhere"].as_u64() > Some(0))
+        };
+        let sees_view =
+            |node, of: &str| backend(node, "web1").is_ok_and(|web1| web1["views"][of] == "down");
+        (sees_count(ha1) || sees_count(ha2)) && sees_view(ha1, "ha2") && sees_view(ha2, "ha1")
     })?;
     Ok(())
 }

@@ -618,6 +618,8 @@ fn upgrade_from_previous_release(
     ready(&cluster)?;
     let began = Instant::now();
     let first_term = term(cluster.node("ha1")?)?;
+    run(cluster.node("ha3")?, &["weight", "myweb/web1", "7"])?;
+    run(cluster.node("ha1")?, &["block", "198.51.100.7"])?;
     install(CHINTHE)?;
     let mut sessions = Vec::new();
     let mut upgraded = Vec::new();
@@ -642,13 +644,17 @@ fn upgrade_from_previous_release(
             cluster.wait_for(&what, || {
                 output("status").is_some_and(|status| {
                     status.matches(env!("CARGO_PKG_VERSION")).count() >= upgraded.len()
+                        && status.contains("weight 7")
+                        && status.contains("198.51.100.7")
                 })
             })?;
             let what = format!("the events of {} after the upgrade of {name}", node.name());
             cluster.wait_for(&what, || {
                 output("events").is_some_and(|events| {
+                    // Events pass only between nodes of one version.
+                    let known = if is_upgraded { upgraded.len() } else { 0 };
                     events.contains("member.joined")
-                        && events.matches("node.upgraded").count() == upgraded.len()
+                        && events.matches("node.upgraded").count() == known
                 })
             })?;
         }

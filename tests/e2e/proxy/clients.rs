@@ -27,7 +27,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_block_reaches_a_node_that_was_off_and_outlasts_a_power_cut).long(),
     test_fn!(a_drain_closes_the_remaining_connections_of_all_nodes_after_its_time).long(),
     test_fn!(a_reload_names_the_connections_that_a_new_deny_leaves_and_keeps_blocks).long(),
-    test_fn!(a_node_of_the_previous_release_is_named_and_gets_no_address).long(),
+    test_fn!(a_node_of_the_previous_release_is_named_and_gets_the_overrides_when_it_is_upgraded)
+        .long(),
     test_fn!(the_holder_of_a_lock_in_postgres_is_found_and_blocked_from_a_standby)
         .long()
         .heavy(),
@@ -298,7 +299,9 @@ fn a_reload_names_the_connections_that_a_new_deny_leaves_and_keeps_blocks(
     Ok(())
 }
 
-fn a_node_of_the_previous_release_is_named_and_gets_no_address(sandbox: Sandbox) -> Outcome {
+fn a_node_of_the_previous_release_is_named_and_gets_the_overrides_when_it_is_upgraded(
+    sandbox: Sandbox,
+) -> Outcome {
     let Some(previous) = previous_release() else {
         return Ok(());
     };
@@ -312,20 +315,34 @@ fn a_node_of_the_previous_release_is_named_and_gets_no_address(sandbox: Sandbox)
     say(ha2, "upgrade")?;
     cluster.wait_for("ha2 to know the version of ha1", || {
         say(ha2, "clients")
-            .is_ok_and(|list| list.contains("`ha1` are not listed: it runs version 0.7.0"))
+            .is_ok_and(|list| list.contains("`ha1` are not listed: it runs another version"))
     })?;
-    assert!(say(ha2, &format!("block {GREEDY}"))?.contains("version 0.7.0 on `ha1` ignores"));
-    assert!(say(ha2, "drain db/a --close-after 1m")?.contains("`ha1` closes no connection"));
-    cluster.wait_for("the event on ha1", || {
-        public_texts(ha1).is_ok_and(|text| text.contains("client.blocked"))
-    })?;
-    assert!(!public_texts(ha1)?.contains(&GREEDY.to_string()));
+    let refusal = refusal_of(ha2, &format!("block {GREEDY}"))?;
+    assert!(
+        refusal.contains("is set, but `ha1` runs another version"),
+        "{refusal}"
+    );
+    assert!(say(ha2, "status")?.contains(&GREEDY.to_string()));
+    assert!(!say(ha1, "status")?.contains(&GREEDY.to_string()));
+    let refusal = refusal_of(ha1, "weight db/a 7")?;
+    assert!(
+        refusal.contains("is set, but `ha2` has not confirmed"),
+        "{refusal}"
+    );
     say(ha1, "upgrade")?;
     cluster.wait_for("the block on ha1", || {
         let status = ha1.command().arg("status").exit_with(WELL_OR_DEGRADED);
         status.is_ok_and(|status| status.contains(&GREEDY.to_string()))
     })?;
     assert!(connect(&cluster.lab, GREEDY, ha1).is_err());
+    cluster.wait_for("all overrides and events on both nodes", || {
+        [ha1, ha2].into_iter().all(|node| {
+            let has = |command, text| say(node, command).is_ok_and(|one| one.contains(text));
+            has("status", "weight 7")
+                && has("events", "client.blocked")
+                && has("events", "override.set")
+        })
+    })?;
     Ok(())
 }
 
