@@ -50,8 +50,8 @@ pub use ipnet::IpNet;
 pub use self::changes::{Difference, admin_listeners_digest, difference, digest, hex};
 pub use self::documentation::{example, reference, schema};
 pub use self::errors::{
-    ErrorReport, Failure, Invisible, Lint, Problem, Problems, did_you_mean, is_control, printable,
-    printable_lines, warnings,
+    APPLY_COMMAND, ErrorReport, Excerpt, Failure, Invisible, Lint, Problem, Problems, did_you_mean,
+    diff_command, is_control, list, printable, printable_lines, warnings,
 };
 pub use self::file::{
     accepts, duration_text, is_interface, is_name, parse_duration, parse_endpoint, parse_listen,

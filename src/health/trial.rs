@@ -1,6 +1,5 @@
 //! One run of checks that are not in force, for the trial of a configuration file.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,33 +14,21 @@ use crate::tasks::backends::{self, CheckedBackend, GROUP_DISTANCE, GROUP_SIZE};
 use crate::tasks::lookups::Lookups;
 use crate::tasks::{names, tracked};
 use chinthe_config::{Check, HealthCheckKind, Service};
-use chinthe_model::{BackendId, CheckFailure, CheckId, CommandFailure, LastLines};
+use chinthe_model::{CheckFailure, CommandFailure, LastLines, TRIAL_TIME_LIMIT, TrialResults};
 
-/// The longest time for all checks of a trial, with their repetitions.
-pub const TIME_LIMIT: Duration = Duration::from_secs(12);
 /// The shortest time between the start of a check and that of its repetition.
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long a check may outlast its timeout. A command that ignores `SIGTERM` is killed then.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// The result of each check that was run. `None` if it has none: [`TIME_LIMIT`] has passed, this
-/// host lacks file descriptors or memory, or the checked file is empty.
-#[derive(Debug, Default)]
-pub struct Results {
-    /// A backend with a DNS name passes if one of its addresses does.
-    pub backends: BTreeMap<BackendId, Option<Result<(), CheckFailure>>>,
-    /// The results of `[[check]]`.
-    pub checks: BTreeMap<CheckId, Option<Result<(), CommandFailure>>>,
-}
-
 /// Runs `checks` and the health checks of `services` side by side, with the privileges of the
-/// calling thread. Each failed one is repeated once. Blocks for up to [`TIME_LIMIT`].
-pub fn run(services: &[Service], checks: Vec<Check>) -> io::Result<Results> {
+/// calling thread. Each failed one is repeated once. Blocks for up to [`TRIAL_TIME_LIMIT`].
+pub fn run(services: &[Service], checks: Vec<Check>) -> io::Result<TrialResults> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let results = runtime.block_on(async {
-        let deadline = Instant::now() + TIME_LIMIT;
+        let deadline = Instant::now() + TRIAL_TIME_LIMIT;
         let mut of_backends = JoinSet::new();
         let lookups = Lookups::default();
         for (number, backend) in backends::targets(services).into_iter().enumerate() {
@@ -71,7 +58,7 @@ pub fn run(services: &[Service], checks: Vec<Check>) -> io::Result<Results> {
                 )
             });
         }
-        Results {
+        TrialResults {
             backends: of_backends.join_all().await.into_iter().collect(),
             checks: of_checks.join_all().await.into_iter().collect(),
         }

@@ -23,6 +23,7 @@ mod time;
 pub mod timing;
 mod transfers;
 mod transition;
+mod trial;
 mod voters;
 
 pub use self::balance::*;
@@ -43,4 +44,5 @@ pub use self::settings::*;
 pub use self::time::*;
 pub use self::transfers::*;
 pub use self::transition::*;
+pub use self::trial::*;
 pub use self::voters::*;

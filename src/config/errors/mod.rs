@@ -2,8 +2,10 @@
 
 mod characters;
 mod failure;
+mod phrases;
 mod report;
 
 pub use self::characters::{Invisible, is_control, printable, printable_lines};
 pub use self::failure::*;
+pub use self::phrases::*;
 pub use self::report::*;

@@ -23,7 +23,7 @@ use chinthe_wire::random;
 const CLIENTS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it waits for them to try their files.
 const FORECAST_TIMEOUT: Duration =
-    chinthe_health::trial::TIME_LIMIT.saturating_add(Duration::from_secs(2));
+    chinthe_core::TRIAL_TIME_LIMIT.saturating_add(Duration::from_secs(2));
 
 /// The nodes that get the question.
 #[derive(Clone, Copy)]

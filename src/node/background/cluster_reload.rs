@@ -31,17 +31,18 @@ use crate::cluster::reload_messages::{
 };
 use crate::trial::{ReloadForecast, judge_forecasts};
 use crate::upgrade::Requester;
-use chinthe_config::{Config, ErrorReport, Failure, Secret, admin_listeners_digest};
+use chinthe_config::{
+    APPLY_COMMAND, Config, ErrorReport, Failure, Secret, admin_listeners_digest, diff_command,
+};
 use chinthe_privileged::launcher::files::ConfigFiles;
 use chinthe_report::admin::{ReloadResult, Reloaded};
-use chinthe_report::status::{APPLY_COMMAND, diff_command};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::{random, secret_id};
 
 /// How long `reload --cluster` waits for the other nodes to check their configuration files. It
 /// includes the time in which they try out the health checks of those files.
 const CHECK_TIMEOUT: Duration =
-    chinthe_health::trial::TIME_LIMIT.saturating_add(Duration::from_secs(6));
+    chinthe_core::TRIAL_TIME_LIMIT.saturating_add(Duration::from_secs(6));
 /// How long `reload --cluster` waits for the other nodes to report that they have applied their
 /// configuration files.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(8);

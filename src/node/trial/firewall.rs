@@ -12,8 +12,7 @@ use super::baseline::Baseline;
 use super::forecast::sorted_services_and_vips;
 use crate::cluster::reload_messages::{Finding, ReloadForecast};
 use chinthe_config::{Config, Failure};
-use chinthe_core::{ReloadOutlook, ServiceId};
-use chinthe_health::trial::TIME_LIMIT;
+use chinthe_core::{ReloadOutlook, ServiceId, TRIAL_TIME_LIMIT};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_report::status::list;
@@ -62,9 +61,9 @@ impl FirewallTrial {
     /// Waits for the result, as long as the trial's checks may take.
     pub(crate) fn finish(mut self) -> io::Result<FirewallEffects> {
         // The timeout must not be zero.
-        let left = TIME_LIMIT.saturating_sub(self.started_at.elapsed());
+        let left = TRIAL_TIME_LIMIT.saturating_sub(self.started_at.elapsed());
         self.output
-            .set_read_timeout(Some(left.max(TIME_LIMIT / 12)))?;
+            .set_read_timeout(Some(left.max(TRIAL_TIME_LIMIT / 12)))?;
         let mut json = Vec::new();
         self.output.read_to_end(&mut json)?;
         Ok(serde_json::from_slice(&json)?)

@@ -16,9 +16,8 @@ use chinthe_config::{
 };
 use chinthe_core::{
     BackendId, CheckFailure, CheckResult, CommandFailure, PriorityContribution, ReloadOutlook,
-    ServiceId, Tracked, Verdict, Weight,
+    ServiceId, TRIAL_TIME_LIMIT, Tracked, TrialResults, Verdict, Weight,
 };
-use chinthe_health::trial::{Results, TIME_LIMIT};
 use chinthe_report::status::list;
 
 const BACKEND_HINT: &str = "compare `check` and `address` with what the backends serve";
@@ -43,7 +42,7 @@ struct PredictedBackends {
 struct ReloadPredictor<'a> {
     config: &'a Config,
     baseline: &'a Baseline,
-    results: &'a Results,
+    results: &'a TrialResults,
     interfaces: &'a [Interface],
     backends: BTreeMap<ServiceId, PredictedBackends>,
 }
@@ -51,7 +50,7 @@ struct ReloadPredictor<'a> {
 pub(super) fn predict_reload_effects(
     config: &Config,
     baseline: &Baseline,
-    results: &Results,
+    results: &TrialResults,
     used: &UsedAddresses,
     interfaces: &[Interface],
 ) -> ReloadForecast {
@@ -121,7 +120,7 @@ fn predict_backends(
     config: &Config,
     baseline: &Baseline,
     running: &BTreeMap<BackendId, RunningBackend>,
-    results: &Results,
+    results: &TrialResults,
 ) -> PredictedBackends {
     let mut sum = PredictedBackends::default();
     for backend in &service.backends {
@@ -561,7 +560,7 @@ impl ReloadPredictor<'_> {
 fn check_without_result_warning(check: &str) -> Failure {
     let message = format!(
         "{check} had no result in the trial, which waits {} s at most",
-        TIME_LIMIT.as_secs()
+        TRIAL_TIME_LIMIT.as_secs()
     );
     Failure::new(
         message,
@@ -646,9 +645,9 @@ mod tests {
     fn outlooks(track: &str, is_holder: bool, passes: bool) -> [ReloadOutlook; 2] {
         let (node, baseline) = serving(track, is_holder);
         let result = passes.then_some(()).ok_or(CheckFailure::Refused);
-        let results = Results {
+        let results = TrialResults {
             backends: [(node.config.services[0].backends[0].id, Some(result))].into(),
-            ..Results::default()
+            ..TrialResults::default()
         };
         let used = UsedAddresses::new();
         let forecast = predict_reload_effects(&node.config, &baseline, &results, &used, &[]);

@@ -36,7 +36,7 @@ use crate::setup::validation::{self, NodeStateAtValidation};
 use chinthe_config::{
     Backend, Config, Failure, HealthCheck, HealthCheckKind, Identity, Transport, interfaces,
 };
-use chinthe_health::trial::Results;
+use chinthe_core::TrialResults;
 
 pub use self::addresses::{AddressUse, probe_address, probe_discard_port};
 pub use self::baseline::Baseline;
@@ -116,7 +116,7 @@ pub struct ConfigTrial<'a> {
 
 impl ConfigTrial<'_> {
     /// Runs the new and changed checks with the privileges of the calling thread. Blocks for up to 12 s.
-    pub fn run_checks(self) -> Result<Results, Failure> {
+    pub fn run_checks(self) -> Result<TrialResults, Failure> {
         let running_services = self.running.iter().flat_map(|running| &running.services);
         let known: BTreeMap<_, _> = running_services
             .flat_map(|service| &service.backends)
@@ -159,14 +159,18 @@ impl ConfigTrial<'_> {
 
     /// Predicts what the new configuration would change on the running node (`baseline`), from
     /// existing `results` of [`run_checks`](Self::run_checks). Probes no addresses.
-    pub fn forecast_from_results(self, baseline: &Baseline, results: &Results) -> ReloadForecast {
+    pub fn forecast_from_results(
+        self,
+        baseline: &Baseline,
+        results: &TrialResults,
+    ) -> ReloadForecast {
         self.build_forecast(baseline, results, &UsedAddresses::new())
     }
 
     fn build_forecast(
         self,
         baseline: &Baseline,
-        results: &Results,
+        results: &TrialResults,
         used: &UsedAddresses,
     ) -> ReloadForecast {
         let Self { config, running } = self;

@@ -14,10 +14,9 @@ use super::login::Login;
 use super::messages::{Daemon, Description, FileState, Opening, Request};
 use super::target::{Target, is_local};
 use crate::output::print;
-use chinthe_config::{Config, ErrorReport, Failure};
+use chinthe_config::{APPLY_COMMAND, Config, ErrorReport, Failure};
 use chinthe_core::NamedNode;
 use chinthe_report::admin::DEFAULT_SOCKET;
-use chinthe_report::status::APPLY_COMMAND;
 
 /// A node with an applier.
 pub(super) struct Node {

@@ -12,6 +12,7 @@ use crate::status::problem_details::{Majority, Mismatch, Peer, WrongEntry};
 use crate::status::snapshot::Snapshot;
 use crate::status::subject::Subject;
 use crate::status::subject::SubjectKind;
+use chinthe_config::{APPLY_COMMAND, diff_command};
 use chinthe_core::VoteCounting;
 use chinthe_core::{AdminState, BLOCKED_INTERVALS, MemberObservation, Voters};
 use jiff::Timestamp;
@@ -410,12 +411,4 @@ pub(crate) fn drained(_node: &str, targets: &Excerpt<Subject>) -> Wording {
         ),
         "`chinthe ready SERVICE/BACKEND` puts a backend back into service, and `chinthe ready --node NODE` a node",
     )
-}
-
-/// The command that gives this host's configuration file to all nodes.
-pub const APPLY_COMMAND: &str = "chinthe apply /etc/chinthe/chinthe.toml";
-
-/// The command that compares this host's configuration file with that of `host`.
-pub fn diff_command(host: &str) -> String {
-    format!("ssh {host} cat /etc/chinthe/chinthe.toml | diff /etc/chinthe/chinthe.toml -")
 }

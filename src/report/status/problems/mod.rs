@@ -39,7 +39,6 @@ use serde::{Deserialize, Serialize};
 
 pub use self::backend::TLS_REFUSED_HINT;
 pub use self::check::HIDDEN_PROCESS_HINT;
-pub use self::cluster::{APPLY_COMMAND, diff_command};
 pub use self::node::describe_program_missing_addresses;
 pub(crate) use self::path_checks::checked_service_name;
 pub use self::search::{can_judge_cluster_health, find_problems};

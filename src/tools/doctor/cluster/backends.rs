@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::names::resolve;
 use crate::tools::doctor::{Case, Finding, Level, Topic, as_daemon};
 use chinthe_config::{self as config, Backend, Check, Endpoint, HealthCheckKind, Service};
-use chinthe_core::{CheckFailure, CommandFailure};
-use chinthe_health::{self as health, trial::Results};
+use chinthe_core::{CheckFailure, CommandFailure, TrialResults};
+use chinthe_health::{self as health};
 use chinthe_node::trial::{self, ConfigTrial};
 use chinthe_report::status::{HIDDEN_PROCESS_HINT, TLS_REFUSED_HINT};
 
@@ -71,7 +71,7 @@ pub(in crate::tools::doctor) fn addresses(backend: &Backend) -> Result<Vec<Socke
     })
 }
 
-fn judge_check(case: &Case, check: &Check, results: &Results) -> Finding {
+fn judge_check(case: &Case, check: &Check, results: &TrialResults) -> Finding {
     let name = &check.name;
     let failure = match results.checks.get(&check.id).and_then(Option::as_ref) {
         None => return Finding::note(format!("check `{name}` has no result yet"), NO_RESULT_HINT),
@@ -96,7 +96,7 @@ fn judge_check(case: &Case, check: &Check, results: &Results) -> Finding {
 }
 
 /// One line for a service whose backends all pass, else one for each that doesn't.
-fn judge(service: &Service, results: &Results) -> Vec<Finding> {
+fn judge(service: &Service, results: &TrialResults) -> Vec<Finding> {
     let name = &service.name;
     let count = service.backends.len();
     if count == 0 {
@@ -173,7 +173,7 @@ mod tests {
         let levels = |outcomes: &[bool]| -> Vec<Level> {
             let mut service = config.services[0].clone();
             service.backends.truncate(outcomes.len());
-            let mut results = Results::default();
+            let mut results = TrialResults::default();
             for (backend, passes) in service.backends.iter().zip(outcomes) {
                 results.backends.insert(
                     backend.id,
