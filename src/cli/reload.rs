@@ -10,8 +10,8 @@ use crate::output::{print, warning_text};
 use crate::tools::apply::left_out_note;
 use crate::tools::doctor;
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
-use chinthe_node::trial::{Baseline, ReloadForecast, judge_forecasts};
 use chinthe_privileged::launcher::files::{ConfigFiles, from_memory_file};
+use chinthe_reload::{Baseline, Forecast, judge_forecasts};
 use chinthe_report::admin::{self, AdminServer, ReloadScope, Reloaded};
 
 pub(super) fn run(
@@ -46,7 +46,7 @@ struct FirewallFindings {
     config: Config,
     /// The findings of `doctor`, as lines.
     findings: String,
-    forecast: ReloadForecast,
+    forecast: Forecast,
 }
 
 impl FirewallFindings {
@@ -57,7 +57,7 @@ impl FirewallFindings {
         let baseline: Baseline = admin::fetch_baseline(target).ok()?;
         let (config, _) = config::load(file).ok()?;
         let additions = doctor::examine_additions(file, config.clone(), target, &baseline).ok()?;
-        let mut forecast = ReloadForecast::default();
+        let mut forecast = Forecast::default();
         forecast.add_firewall_effects(&config, &baseline, &additions.effects);
         let lines = additions
             .findings

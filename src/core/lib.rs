@@ -28,7 +28,6 @@
 //! | `path_check_plan` | which path checks this node runs, and how often |
 //! | `waiting_clients` | the resets for the clients of a dead node |
 //! | `overrides` | when the operators' overrides apply, and when one ends |
-//! | `reload_outlook` | whether a reload would cause an outage |
 //! | `forwarder_watchdog` | when a forwarder without heartbeats counts as hung |
 //! | `control` | [`Core`], the steps of a round, the supervision of the guard, `notify`, the state for a new daemon |
 
@@ -56,8 +55,6 @@ mod waiting_clients;
 
 mod overrides;
 
-mod reload_outlook;
-
 pub mod forwarder_watchdog;
 
 mod control;
@@ -72,7 +69,6 @@ pub use self::output::{Claimant, DrainLimit, Output};
 pub use self::overrides::{OverrideObservation, RestoredOverrides};
 pub use self::path_checks::{PathInput, PathObservation};
 pub use self::policy::{MoveRefusal, Shortage, SuccessionOrder};
-pub use self::reload_outlook::ReloadOutlook;
 pub use self::services::{
     Backend, BackendObservation, CheckObservation, Endpoint, EndpointObservation, Health,
     HealthInput, MemberVerdicts, ObservedBackends, Service, ServiceObservation, Services,

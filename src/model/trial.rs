@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::endpoint::{BackendId, CheckId};
 use crate::failure::{CheckFailure, CommandFailure};
-use crate::ids::{BackendId, CheckId};
 
 /// The longest time for all checks of a trial, with their repetitions.
 pub const TRIAL_TIME_LIMIT: Duration = Duration::from_secs(12);

@@ -23,7 +23,7 @@
 //! | `upgrade` | the exchange between an old and a new daemon |
 //! | `guard_supervisor` | the connection to the guard |
 //! | `cluster` | the values in gossip, the scrape targets, the migration from keepalived |
-//! | [`trial`] | the trial of a file for reload, `apply` and `doctor` |
+//! | [`reload`] | the input and output of a reload, and the trial of a file for `apply` and `doctor` |
 //! | `storage` | the state directory |
 //! | `services` | the proxy's listeners, the forwarder, path checks, draining |
 //! | `observe` | the log lines, counters and snapshots of the control loop; the timeline |
@@ -40,7 +40,7 @@ mod guard_supervisor;
 
 mod cluster;
 
-pub mod trial;
+pub mod reload;
 
 mod storage;
 

@@ -11,12 +11,10 @@ use tokio::time::Instant;
 
 use crate::background::exchange::ReloadExchange;
 use crate::background::preparation::RunningNode;
-use crate::cluster::reload_messages::{
-    Question, ReloadForecast, ReloadStep, ReloadStepRequest, Removals,
-};
+use crate::cluster::reload_messages::{Question, ReloadStep, ReloadStepRequest};
 use crate::setup::Node;
-use crate::trial::{find_cutoffs, list_removals};
 use chinthe_config::{ErrorReport, Failure};
+use chinthe_reload::{Forecast, Removals, Trial};
 use chinthe_wire::random;
 
 /// How long a node waits for the others to list their clients.
@@ -29,7 +27,7 @@ const FORECAST_TIMEOUT: Duration =
 #[derive(Clone, Copy)]
 pub(super) enum Advisers<'a> {
     /// All others, before a reload of this node alone, whose trial has this result.
-    AllOthers(&'a ReloadForecast),
+    AllOthers(&'a Forecast),
     /// Those that a reload of the cluster leaves out. Only their clients count.
     LeftOut(&'a [String]),
 }
@@ -41,9 +39,13 @@ pub(super) async fn ask_for_advice(
     advisers: Advisers<'_>,
     new: &Node,
     running: &RunningNode,
-) -> Result<Vec<(String, ReloadForecast)>, ErrorReport> {
+) -> Result<Vec<(String, Forecast)>, ErrorReport> {
     let baseline = &running.baseline;
-    let removals = list_removals(&new.config, Some(&running.node.config), baseline);
+    let removals = Trial {
+        config: &new.config,
+        running: Some(&running.node.config),
+    }
+    .removals(baseline);
     let wants_forecast =
         matches!(advisers, Advisers::AllOthers(own) if own.has_idle_subject_with_finding());
     let (asked, left_out): (Vec<_>, Vec<_>) = baseline.expected.keys().cloned().partition(|name| {
@@ -85,11 +87,11 @@ pub(super) async fn ask_for_advice(
         let has_same_file = answer.outcome.is_ok_and(|digest| digest == new.digest);
         let mut forecast = match advisers {
             Advisers::AllOthers(_) if has_same_file => answer.forecast,
-            _ => ReloadForecast::default(),
+            _ => Forecast::default(),
         };
         match answer.clients {
             _ if forecast.cutoff.is_some() => {}
-            Some(clients) => find_cutoffs(&new.config, &removals, &name, &clients)
+            Some(clients) => removals.find_cutoffs(&new.config, &name, &clients)
                 .for_each(|failure| forecast.add_cutoff(failure)),
             None if removals.addresses.is_empty() && removals.ports.is_empty() => {}
             None => forecast.add_cutoff(Failure::new(

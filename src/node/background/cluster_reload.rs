@@ -29,12 +29,12 @@ use crate::cluster::reload_messages::{
     ClusterReloadView, ReloadParticipant, ReloadRequestsByNode, ReloadStep, ReloadStepAnswer,
     ReloadStepOutcome, ReloadStepRequest,
 };
-use crate::trial::{ReloadForecast, judge_forecasts};
 use crate::upgrade::Requester;
 use chinthe_config::{
     APPLY_COMMAND, Config, ErrorReport, Failure, Secret, admin_listeners_digest, diff_command,
 };
 use chinthe_privileged::launcher::files::ConfigFiles;
+use chinthe_reload::{Forecast, judge_forecasts};
 use chinthe_report::admin::{ReloadResult, Reloaded};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::{random, secret_id};
@@ -56,7 +56,7 @@ struct CheckedFiles {
     files: ConfigFiles,
     node: String,
     config: Arc<Config>,
-    forecast: ReloadForecast,
+    forecast: Forecast,
     digest: String,
     secrets: Vec<Secret>,
     read_at: Instant,

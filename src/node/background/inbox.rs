@@ -15,13 +15,13 @@ use tokio::sync::oneshot;
 use crate::background::preparation::{PreparedReload, RunningNodeReply};
 use crate::cluster::link::LinkReport;
 use crate::cluster::reload_messages::ClusterReloadView;
-use crate::trial::Baseline;
 use crate::upgrade::{NewDaemonReason, Requester};
 use chinthe_config::ErrorReport;
 use chinthe_core::{BackendId, VipId};
 use chinthe_health::HealthReport;
 use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
+use chinthe_reload::Baseline;
 use chinthe_report::admin::{AdoptRequest, AdoptResult, OverrideRequest, OverrideResult};
 
 /// How many notifications fit into the inbox of the control loop, which handles this many within a

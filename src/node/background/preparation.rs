@@ -3,16 +3,15 @@
 
 use std::collections::BTreeSet;
 
+use crate::reload::{FirewallTrial, run_trial};
 use crate::setup::Node;
 use crate::setup::listeners::{self, Listener, OpenedListeners};
-use crate::setup::validation::{
-    NodeStateAtValidation, RunningNodeFacts, ValidatedConfig, validate_config_files,
-};
-use crate::trial::{Baseline, ConfigTrial, FirewallTrial, ReloadForecast};
+use crate::setup::validation::{NodeStateAtValidation, ValidatedConfig, validate_config_files};
 use crate::upgrade::check_admin_node_port_is_free;
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::ConfigFiles;
+use chinthe_reload::{Baseline, Forecast, RunningNodeFacts, Trial};
 
 /// A new configuration that has passed the checks of a reload, and that the control loop can apply.
 #[derive(Debug)]
@@ -68,15 +67,15 @@ impl RunningNode {
         &self,
         valid: &ValidatedConfig,
         launcher: &Launcher,
-    ) -> Result<ReloadForecast, Failure> {
+    ) -> Result<Forecast, Failure> {
         let (config, running) = (&valid.node.config, &self.node.config);
-        let firewall = FirewallTrial::is_needed(running, config)
-            .then(|| FirewallTrial::start(launcher, valid.files));
-        let trial = ConfigTrial {
+        let trial = Trial {
             config,
             running: Some(running),
         };
-        let mut forecast = trial.run_and_forecast(&self.baseline)?;
+        let firewall =
+            (trial.concerns_firewall()).then(|| FirewallTrial::start(launcher, valid.files));
+        let mut forecast = run_trial(trial, &self.baseline)?;
         match firewall.map(|started| started?.finish()) {
             Some(Ok(effects)) => forecast.add_firewall_effects(config, &self.baseline, &effects),
             Some(Err(error)) => forecast.add_cutoff(Failure::new(
@@ -134,7 +133,7 @@ fn choose_reload_method(
     let configured: BTreeSet<Listener> = listeners::configured_listeners(config).collect();
     let new = configured
         .difference(in_use)
-        .filter(|new| !(is_trial && running.would_lose_datagrams_to(**new)));
+        .filter(|new| !(is_trial && running.would_lose_datagrams_to(new.transport, new.address)));
     // Whether a listener that the reload closes has a successor on the same port, for example
     // because a service now listens at one address instead of all.
     let keeps_port = |closed: &Listener| {

@@ -15,13 +15,14 @@ use crate::background::exchange::{ReloadExchange, daemon_unavailable_error};
 use crate::background::inbox::{DriverNotification, InboxSender};
 use crate::background::preparation::{ReloadMethod, RunningNode, RunningNodeReply};
 use crate::cluster::reload_messages::{ReloadStepAnswer, ReloadStepRequest};
+use crate::reload::find_clients;
 use crate::setup::errors::launcher_config_read_error;
 use crate::setup::validation::ValidatedConfig;
-use crate::trial::{ReloadForecast, find_clients, judge_forecasts};
 use crate::upgrade::{FileVerdict, NewDaemonReason, Requester};
 use chinthe_config::{self as config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::{ConfigFiles, FilesDigest};
+use chinthe_reload::{Forecast, judge_forecasts};
 use chinthe_report::admin::{ReloadResult, Reloaded};
 
 /// Whether a reload tries out the new and changed health checks before it applies the
@@ -189,7 +190,7 @@ impl ConfigReloader {
         &self,
         running: &RunningNode,
         valid: &ValidatedConfig,
-        own: &ReloadForecast,
+        own: &Forecast,
         force: bool,
     ) -> Result<Vec<Failure>, ErrorReport> {
         let mut forecasts = vec![(running.baseline.node.as_str(), own)];
@@ -210,7 +211,7 @@ impl ConfigReloader {
 
     /// What the files on disk would do to the clients of the nodes that a reload of the cluster
     /// leaves out. Empty if the files are invalid.
-    pub(crate) async fn find_cutoffs_on(&self, nodes: &[String]) -> Vec<(String, ReloadForecast)> {
+    pub(crate) async fn find_cutoffs_on(&self, nodes: &[String]) -> Vec<(String, Forecast)> {
         let ask = async {
             let (valid, running) = self.validate_files_on_disk().await?;
             let exchange = ReloadExchange(&self.inbox);
@@ -226,7 +227,7 @@ impl ConfigReloader {
             outcome: Err("it has not tried its file".into()),
             admin_listeners: None,
             secret_ids: Vec::new(),
-            forecast: ReloadForecast::default(),
+            forecast: Forecast::default(),
             clients: None,
             request,
         };
@@ -255,7 +256,7 @@ impl ConfigReloader {
         &self,
         files: ConfigFiles,
         is_tried: bool,
-    ) -> Result<(RunningNode, ValidatedConfig, ReloadForecast), ErrorReport> {
+    ) -> Result<(RunningNode, ValidatedConfig, Forecast), ErrorReport> {
         let _turn = self.turn.lock().await;
         self.refusal.take();
         let running = self
@@ -276,7 +277,7 @@ impl ConfigReloader {
                 result.inspect_err(|error| self.store_refusal(&valid.node.digest, error))?;
         }
         if is_tried {
-            return Ok((running, valid, ReloadForecast::default()));
+            return Ok((running, valid, Forecast::default()));
         }
         self.forecast(running, valid).await
     }
@@ -286,7 +287,7 @@ impl ConfigReloader {
         &self,
         running: RunningNode,
         valid: ValidatedConfig,
-    ) -> Result<(RunningNode, ValidatedConfig, ReloadForecast), ErrorReport> {
+    ) -> Result<(RunningNode, ValidatedConfig, Forecast), ErrorReport> {
         let launcher = Arc::clone(&self.launcher);
         run_blocking(move || {
             let forecast = running.forecast_reload(&valid, &launcher)?;

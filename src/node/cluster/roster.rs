@@ -4,40 +4,11 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::cluster::reload_messages::ExpectedNode;
 use crate::setup::Node;
 use chinthe_config::{Failure, did_you_mean};
 use chinthe_core::Roster;
-use chinthe_report::status::{Peer, peer_from_config_entry};
+use chinthe_report::status::peer_from_config_entry;
 use chinthe_wire::member_id;
-
-/// The other nodes that belong to the cluster and have to get a cluster-wide change of the
-/// configuration, by name. Includes configured nodes that have never been seen.
-pub(crate) fn expected_nodes(roster: &Roster) -> BTreeMap<String, ExpectedNode> {
-    let heard = roster.nodes_expected_to_run().map(|record| {
-        let node = ExpectedNode {
-            host: record.address.to_string(),
-            is_absent: record.absence.is_some(),
-            has_stopped: record.has_stopped(),
-            entries: roster
-                .config_entries_matching(record)
-                .map(|named| named.node.clone())
-                .collect(),
-        };
-        (record.name.clone(), node)
-    });
-    let missing = roster.unseen_configured_nodes().map(|named| {
-        let Peer { name, address } = peer_from_config_entry(named);
-        let node = ExpectedNode {
-            host: address.unwrap_or_else(|| name.clone()),
-            is_absent: true,
-            has_stopped: false,
-            entries: vec![named.node.clone()],
-        };
-        (name, node)
-    });
-    heard.chain(missing).collect()
-}
 
 /// The address of each node's admin server, by the node's name. A dead node stays listed, so that
 /// Prometheus reports it as down.

@@ -2,7 +2,6 @@
 
 use crate::cluster::gossip_keys;
 use crate::cluster::reload_messages::{ClusterReloadView, ReloadParticipant, ReloadRequestsByNode};
-use crate::cluster::roster;
 use crate::setup::Node;
 use chinthe_cluster::publish::Directory;
 use chinthe_core::Roster;
@@ -23,7 +22,7 @@ pub(crate) fn cluster_reload_view(
     roster: &Roster,
     node: &Node,
 ) -> ClusterReloadView {
-    let members = roster::expected_nodes(roster)
+    let members = crate::reload::expected_nodes(roster)
         .into_iter()
         .map(|(name, expected)| {
             let entry = directory.members.get(&name);

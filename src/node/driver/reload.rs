@@ -4,16 +4,16 @@ use tokio::sync::oneshot;
 
 use super::{Driver, upgrade};
 use crate::background::preparation::{PreparedReload, ReloadMethod, RunningNode, RunningNodeReply};
+use crate::reload::{observe_baseline, running_voters};
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, OpenedListeners};
 use crate::setup::settings::core_settings;
-use crate::setup::validation::{RunningNodeFacts, ValidatedConfig};
-use crate::setup::voters::RunningVoters;
-use crate::trial::Baseline;
+use crate::setup::validation::{ValidatedConfig, running_node_facts};
 use crate::upgrade::{FileVerdict, NewDaemonReason, Requester};
 use chinthe_config::{self as config, ErrorReport, Failure};
 use chinthe_core::{Input, NodeInput};
 use chinthe_privileged::clock;
+use chinthe_reload::{Baseline, RunningVoters};
 use chinthe_report::admin::{ReloadResult, Reloaded};
 
 impl Driver {
@@ -58,7 +58,7 @@ impl Driver {
     pub(super) fn running_voters(&self) -> Option<RunningVoters> {
         let (core, now) = (&self.core, clock::now());
         let quorum = core.quorum()?;
-        Some(RunningVoters::from_running_node(
+        Some(running_voters(
             &self.node.config,
             quorum,
             core.holders(),
@@ -75,8 +75,8 @@ impl Driver {
             .iter()
             .map(Listener::transport_and_address)
             .collect();
-        let running = RunningNodeFacts::new(&self.node, ports, self.running_voters());
-        Baseline::new(
+        let running = running_node_facts(&self.node, ports, self.running_voters());
+        observe_baseline(
             &self.report.status.observe_now(&self.core, clock::now()),
             &self.node,
             running,

@@ -7,11 +7,11 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crate::setup::listeners::{self, Listener, ListenerFailures, OpenedListeners};
-use crate::setup::ports::Ports;
 use chinthe_config::Config;
 use chinthe_core::Time;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy as proxy;
+use chinthe_reload::Ports;
 
 /// The time between two attempts to open missing listeners.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);

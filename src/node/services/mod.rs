@@ -25,17 +25,17 @@ use self::path_checks::PathCheckDiagnosis;
 use self::worker_watch::ProxyWorkerWatch;
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, OpenedListeners};
-use crate::trial::ClientHistory;
 use crate::upgrade::IncomingConnections;
 use chinthe_config::{Forward, Transport};
-use chinthe_core::HealthInput;
-use chinthe_core::VipInput;
 use chinthe_core::guard::{Report, VipReport};
-use chinthe_core::{self as core, BackendShares, Input, Output, ServiceId, Time, VipId};
+use chinthe_core::{
+    self as core, BackendShares, HealthInput, Input, Output, ServiceId, Time, VipId, VipInput,
+};
 use chinthe_privileged::clock;
 use chinthe_privileged::forwarding::ForwarderReport;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::{ConnectionCount, Plan, Proxy};
+use chinthe_reload::ClientHistory;
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::Event;
 

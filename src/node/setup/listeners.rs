@@ -8,11 +8,12 @@ use std::os::fd::AsFd;
 
 use socket2::Socket;
 
-use super::ports::{Ports, probe_port};
+use super::ports::probe_port;
 use chinthe_config::{self as config, Config, Failure, Transport};
 use chinthe_core::ServiceId;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy as proxy;
+use chinthe_reload::Ports;
 
 /// An address at which the proxy accepts the clients of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

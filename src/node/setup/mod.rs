@@ -10,7 +10,6 @@ pub(crate) mod listeners;
 pub(crate) mod ports;
 pub(crate) mod settings;
 pub(crate) mod validation;
-pub(crate) mod voters;
 pub(crate) mod vrf;
 
 pub(crate) use chinthe_config::Node;

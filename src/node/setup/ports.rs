@@ -1,15 +1,12 @@
 //! The ports that a configuration needs, and whether they are free on this host.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use chinthe_config::{Config, Failure, Transport};
 use chinthe_privileged::probes::tcp_listeners;
-
-/// A set of socket addresses, each with TCP or UDP, at which this node listens or has to listen.
-pub(crate) type Ports = BTreeSet<(Transport, SocketAddr)>;
+use chinthe_reload::{Ports, listen_addresses_overlap};
 
 /// What a node uses a port for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,12 +146,6 @@ fn port_state_from_bind_result(
         Err(_) if listeners_overlapping(transport, address).is_empty() => Ok(PortState::Privileged),
         Err(_) => Err(ErrorKind::AddrInUse.into()),
     }
-}
-
-/// Whether two listeners at these addresses would compete for a client.
-pub(crate) fn listen_addresses_overlap(a: SocketAddr, b: SocketAddr) -> bool {
-    let has_wildcard = a.ip().is_unspecified() || b.ip().is_unspecified();
-    a.port() == b.port() && a.is_ipv4() == b.is_ipv4() && (has_wildcard || a.ip() == b.ip())
 }
 
 /// The addresses of all listening sockets on this host, of any program, that would compete for

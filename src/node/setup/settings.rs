@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use chinthe_config::identity::configured_address;
 use chinthe_config::{self as config, Config, Endpoint, Forward, Identity, Transport};
-use chinthe_core::{self as core, PathCheckSettings, Settings, Voters};
+use chinthe_core::{self as core, PathCheckSettings, Settings};
+use chinthe_reload::configured_voters;
 use chinthe_wire::member_id;
 
 /// How long a starting node waits for gossip to deliver the other nodes' health check results and
@@ -84,13 +85,6 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         disabled_backends: config.disabled_backends.clone(),
         checks: checks.collect(),
     }
-}
-
-/// The nodes that vote on which node holds a VIP: all of `cluster.nodes`. `None` unless the
-/// configuration has `quorum = "majority"`.
-pub(super) fn configured_voters(config: &Config) -> Option<Voters> {
-    let ids = config.cluster.nodes.keys().map(|name| member_id(name));
-    config.cluster.needs_majority.then(|| ids.collect())
 }
 
 pub(crate) fn path_check_settings(service: &config::Service) -> Option<PathCheckSettings> {

@@ -5,28 +5,22 @@
 //! They change nothing. What can only be found out by doing it follows later, for example whether a
 //! listener can be opened.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::net::SocketAddr;
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
 
 use super::Node;
 use super::errors::RunError;
-use super::listeners::{self, Listener};
-use super::ports::{
-    PortUse, Ports, admin_node_port_bind_error, admin_ports, listen_addresses_overlap,
-    probe_configured_ports,
-};
-use super::voters::RunningVoters;
+use super::listeners;
+use super::ports::{PortUse, admin_node_port_bind_error, admin_ports, probe_configured_ports};
 use super::vrf::check_outside_vrf;
-use chinthe_config::{self as config, Config, Failure, Identity, Lint, Secret, Transport};
+use chinthe_config::{self as config, Config, Failure, Identity, Lint, Secret};
 use chinthe_privileged::forwarding::{ForwardingObstacle, missing_sysctl_for_config};
 use chinthe_privileged::launcher::files::{ConfigFiles, FilesDigest};
 use chinthe_privileged::launcher::privileges::User;
+use chinthe_reload::{Ports, RunningNodeFacts, RunningVoters};
 use chinthe_report::admin::{self, Certificate, Token};
 
 /// A configuration, with the files that it names, that has passed all checks on this host.
@@ -57,54 +51,21 @@ pub(crate) enum NodeStateAtValidation<'a> {
     Running(&'a RunningNodeFacts),
 }
 
-/// What the validation of a reload needs to know about the running node. A port or interface that
-/// the node already uses, or a kernel setting that it already lacks, is no reason to refuse the new
-/// files.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct RunningNodeFacts {
-    /// The interfaces of the running VIPs. A reload accepts them even if they are missing at the
-    /// moment.
-    interfaces: BTreeSet<String>,
-    /// The ports at which the running node's services listen. In an upgrade, the new daemon derives
-    /// them from the sockets that it inherits.
-    pub(crate) ports: Ports,
-    pub(crate) admin_ports: Vec<SocketAddr>,
-    lacks_forwarding: bool,
-    /// The nodes that vote in the running node's quorum. `None` unless it has
-    /// `quorum = "majority"`.
-    pub(crate) voters: Option<RunningVoters>,
-}
-
-impl RunningNodeFacts {
-    pub(crate) fn new(node: &Node, ports: Ports, voters: Option<RunningVoters>) -> Self {
-        let config = &node.config;
-        let admin_ports = admin_ports(config, node.identity.address);
-        let node = &node.identity.name;
-        Self {
-            admin_ports: admin_ports.map(|(_, address)| address).collect(),
-            interfaces: config.vip_interfaces(node),
-            ports,
-            lacks_forwarding: missing_sysctl_for_config(config, node).is_some(),
-            voters,
-        }
-    }
-
-    /// Whether a new UDP socket for `listener` would take datagrams away from a socket of the
-    /// running proxy as soon as it is bound, because their addresses overlap.
-    pub(crate) fn would_lose_datagrams_to(&self, listener: Listener) -> bool {
-        let competes = |(transport, address): &(Transport, SocketAddr)| {
-            *transport == Transport::Udp && listen_addresses_overlap(*address, listener.address)
-        };
-        listener.transport == Transport::Udp && self.ports.iter().any(competes)
-    }
-
-    /// Checks that the running node can safely switch to the list of voting nodes in `config`.
-    /// Always passes if the node runs without `quorum = "majority"`.
-    pub(crate) fn check_voter_change(&self, config: &Config) -> Result<(), Failure> {
-        self.voters
-            .as_ref()
-            .map_or(Ok(()), |voters| voters.check_change(config))
+/// The facts of the running `node`, whose services listen at `ports`.
+pub(crate) fn running_node_facts(
+    node: &Node,
+    ports: Ports,
+    voters: Option<RunningVoters>,
+) -> RunningNodeFacts {
+    let config = &node.config;
+    let admin_ports = admin_ports(config, node.identity.address);
+    let node = &node.identity.name;
+    RunningNodeFacts {
+        admin_ports: admin_ports.map(|(_, address)| address).collect(),
+        interfaces: config.vip_interfaces(node),
+        ports,
+        lacks_forwarding: missing_sysctl_for_config(config, node).is_some(),
+        voters,
     }
 }
 

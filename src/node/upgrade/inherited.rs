@@ -60,11 +60,12 @@ impl InheritedFromOldDaemon {
         for listener in listeners::configured_listeners(config) {
             // A daemon that only tries the configuration must not take clients' datagrams from the
             // running one.
-            if self
-                .predecessor
-                .as_ref()
-                .is_some_and(|old| old.is_trial && old.running.would_lose_datagrams_to(listener))
-            {
+            if self.predecessor.as_ref().is_some_and(|old| {
+                old.is_trial
+                    && old
+                        .running
+                        .would_lose_datagrams_to(listener.transport, listener.address)
+            }) {
                 continue;
             }
             let purpose = SocketPurpose::Service(listener.transport, listener.address);

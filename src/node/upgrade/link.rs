@@ -9,11 +9,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::SocketPurpose;
-use crate::setup::validation::RunningNodeFacts;
 use chinthe_core::Time;
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::channel::{Channel, Received, poll_with_timeout};
 use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
+use chinthe_reload::RunningNodeFacts;
 
 /// The facts about the old daemon that a new daemon needs in an upgrade before it reads the
 /// configuration.

@@ -3,12 +3,11 @@
 //! An applier that loses its connection decides alone: its node keeps the file that the daemon runs with.
 //! It writes no other text than the operator's and that of the node's own file.
 
-use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -21,11 +20,12 @@ use crate::tools::doctor;
 use chinthe_config::files::{self, Handle};
 use chinthe_config::identity::ThisHost;
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
-use chinthe_node::trial::{self, Baseline, ConfigTrial, ReloadForecast};
+use chinthe_node::reload::{run_trial, validate_config_on_host};
+use chinthe_reload::{Baseline, Forecast, Trial};
 use chinthe_report::admin::{
-    self, AdminServer, ClientError, ReloadResult, ReloadScope, ServerAddress,
+    self, AdminServer, ClientError, DEFAULT_SOCKET, ReloadResult, ReloadScope, ServerAddress,
+    local_target,
 };
-use chinthe_report::admin::{DEFAULT_SOCKET, local_target};
 
 /// A connection without a request for this time counts as lost.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -217,11 +217,11 @@ impl Applier {
         // A node that was never heard is known only by its entry in `seeds`.
         let is_name = baseline.is_some() || config.cluster.nodes.contains_key(name);
         let identity = config::identify(&config, is_name.then_some(name), &ThisHost)?;
-        trial::validate_config_on_host(&mut config, &identity, baseline.as_ref())?;
+        validate_config_on_host(&mut config, &identity, baseline.as_ref())?;
         let mut tried = Tried {
             changes: None,
             findings: Vec::new(),
-            forecast: ReloadForecast::default(),
+            forecast: Forecast::default(),
         };
         if let Some(previous) = &mut previous {
             if previous.cluster.secret_file != config.cluster.secret_file {
@@ -233,12 +233,12 @@ impl Applier {
             tried.changes = Some(difference.into_list());
         }
         if let Some((server, baseline)) = server.zip(baseline) {
-            let trial = ConfigTrial {
+            let trial = Trial {
                 config: &config,
                 running: previous.as_ref(),
             };
             tried.forecast =
-                doctor::as_daemon(&self.path, &config, || trial.run_and_forecast(&baseline))?;
+                doctor::as_daemon(&self.path, &config, || run_trial(trial, &baseline))?;
             let additions =
                 doctor::examine_additions(&self.path, config.clone(), &server, &baseline)?;
             tried

@@ -8,11 +8,9 @@ use super::interruption::{check_interruption, is_interrupted};
 use super::login::Login;
 use super::messages::{Daemon, FileState, Opening, Request, Tried};
 use super::nodes::{Node, Search, join};
-use crate::output::print;
-use crate::output::print_error;
-use crate::output::warning_text;
+use crate::output::{print, print_error, warning_text};
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
-use chinthe_node::trial::judge_forecasts;
+use chinthe_reload::judge_forecasts;
 use chinthe_report::admin::{ReloadResult, Reloaded};
 
 /// A valid file, and the nodes that are to get it.

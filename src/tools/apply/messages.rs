@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use chinthe_node::trial::{ExpectedNode, ReloadForecast};
+use chinthe_reload::{ExpectedNode, Forecast};
 
 /// The version of these messages. An applier of another version refuses to start.
 pub(crate) const PROTOCOL: &str = "2";
@@ -85,7 +85,7 @@ pub(super) struct Tried {
     pub(super) changes: Option<Vec<String>>,
     /// What `doctor` prints about the firewall, for the new ports and backends.
     pub(super) findings: Vec<String>,
-    pub(super) forecast: ReloadForecast,
+    pub(super) forecast: Forecast,
 }
 
 /// The file that a node has in the end.

@@ -6,8 +6,8 @@ use std::path::Path;
 use super::firewall::{self, forwarding};
 use super::{Case, Finding, Level};
 use chinthe_config::{Config, ErrorReport, Failure, Forward, Service};
-use chinthe_node::trial::{Baseline, FirewallEffects};
 use chinthe_privileged::launcher::privileges::User;
+use chinthe_reload::{Baseline, FirewallEffects};
 use chinthe_report::admin::{AdminServer, fetch_status, fetch_status_of};
 use chinthe_report::status;
 

@@ -40,8 +40,9 @@ use serde::Serialize;
 
 use chinthe_config::interfaces::{Interface, find_defaults, set_defaults};
 use chinthe_config::{self as config, Config, Failure, Identity};
-use chinthe_node::trial::{self, Baseline};
+use chinthe_node::reload::validate_config_on_host;
 use chinthe_privileged::launcher::privileges::User;
+use chinthe_reload::Baseline;
 use chinthe_report::admin::{ServerAddress, fetch_baseline, fetch_status, fetch_status_of};
 use chinthe_report::status::{Problem, ProblemText, Status};
 
@@ -355,7 +356,7 @@ pub(crate) fn examine(
 ) -> Result<Vec<Finding>, Failure> {
     let mut case = Case::new(file, config, node)?;
     case.later_nodes = later_nodes;
-    let refusal = trial::validate_config_on_host(
+    let refusal = validate_config_on_host(
         &mut case.config.clone(),
         &case.identity,
         case.baseline.as_ref(),

@@ -122,6 +122,7 @@ mod tests {
     #[test]
     fn a_question_about_many_removals_and_its_answer_fit_into_a_value() {
         use crate::cluster::reload_messages::*;
+        use chinthe_reload::{Clients, Finding, Forecast, Removals};
         let ip = |number: u16| std::net::IpAddr::from([0xfd00 + number; 8]);
         let addresses = || (0..500).map(ip);
         let ports =
@@ -152,9 +153,9 @@ mod tests {
             outcome: Ok("0123456789abcdef".into()),
             secret_ids: Vec::new(),
             admin_listeners: None,
-            forecast: ReloadForecast {
+            forecast: Forecast {
                 findings: vec![finding; 500],
-                ..ReloadForecast::default()
+                ..Forecast::default()
             },
             clients: Some(Clients {
                 ports: ports().collect(),
@@ -193,7 +194,7 @@ mod tests {
             outcome: Err(format!("é\n{}", "\"".repeat(900))),
             secret_ids: Vec::new(),
             admin_listeners: None,
-            forecast: crate::cluster::reload_messages::ReloadForecast::default(),
+            forecast: chinthe_reload::Forecast::default(),
         };
         let values = BTreeMap::from([
             reload_request_gossip_value(Some(request.clone())),

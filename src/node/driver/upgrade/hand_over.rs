@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use super::{UpgradeState, send_sighup_to_self};
 use crate::driver::Driver;
-use crate::setup::ports::Ports;
-use crate::setup::validation::RunningNodeFacts;
+use crate::setup::validation::running_node_facts;
 use crate::upgrade::{
     FileVerdict, NewDaemon, NewDaemonReason, Predecessor, ReplacedDaemon, Requester, SocketPurpose,
     UpgradeAttempt, await_running, upgrade_failure,
@@ -16,6 +15,7 @@ use chinthe_core::{Input, NodeInput, Time};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Role;
 use chinthe_proxy::Forwarded;
+use chinthe_reload::Ports;
 use chinthe_report::admin::Reloaded;
 use chinthe_report::telemetry::VERSION;
 use chinthe_wire::message;
@@ -75,7 +75,7 @@ fn spawn_upgrade_thread(
             .as_ref()
             .map(|listener| listener.port),
         is_trial: matches!(reason, NewDaemonReason::Trial(_)),
-        running: RunningNodeFacts::new(&driver.node, Ports::new(), driver.running_voters()),
+        running: running_node_facts(&driver.node, Ports::new(), driver.running_voters()),
         sockets: driver.services.proxy.count_sockets(),
         file: match reason {
             NewDaemonReason::Replace { file, .. } => file.clone(),

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::network::SavedClusterNetwork;
 use crate::guard_supervisor::SavedGuard;
 use crate::observe::SavedReporter;
-use crate::trial::ClientHistory;
 use chinthe_core::{Cause, SavedState, VipId};
+use chinthe_reload::ClientHistory;
 
 pub(super) use self::hand_over::{continue_upgrade, retire_old_daemon, start_new_daemon};
 pub(crate) use self::take_over::Inheritance;

@@ -8,7 +8,8 @@ use crate::tools::doctor::{Case, Finding, Level, Topic, as_daemon};
 use chinthe_config::{self as config, Backend, Check, Endpoint, HealthCheckKind, Service};
 use chinthe_core::{CheckFailure, CommandFailure, TrialResults};
 use chinthe_health::{self as health};
-use chinthe_node::trial::{self, ConfigTrial};
+use chinthe_node::reload::{measure_host, run_checks};
+use chinthe_reload::{Measurements, Trial, judge_forecasts};
 use chinthe_report::status::{HIDDEN_PROCESS_HINT, TLS_REFUSED_HINT};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -19,11 +20,11 @@ pub(in crate::tools::doctor) fn check(case: &Case) -> Vec<Finding> {
     if let Err(failure) = health::read_tls_files(&mut config, config::files::open) {
         return vec![failure.into()];
     }
-    let trial = ConfigTrial {
+    let trial = Trial {
         config: &config,
         running: None,
     };
-    let results = match as_daemon(&case.file, &config, || trial.run_checks()) {
+    let results = match as_daemon(&case.file, &config, || run_checks(trial)) {
         Ok(results) => results,
         Err(failure) => return vec![Finding::skipped(failure, "correct the other errors first")],
     };
@@ -41,16 +42,16 @@ pub(in crate::tools::doctor) fn check(case: &Case) -> Vec<Finding> {
     if let Some(baseline) = &case.baseline
         && !baseline.is_running_config(&config)
         && findings.iter().all(|finding| finding.level != Level::Error)
-        && let Err(refused) = trial::judge_forecasts(
-            &[(
-                &baseline.node,
-                &trial.forecast_from_results(baseline, &results),
-            )],
-            false,
-        )
     {
-        let hint = "`chinthe reload` would refuse this file; `chinthe apply --dry-run FILE` tries it on all nodes";
-        findings.push(Finding::error(refused.first_message(), hint));
+        let measured = Measurements {
+            checks: results,
+            ..measure_host(trial, baseline)
+        };
+        let forecast = trial.forecast(baseline, &measured);
+        if let Err(refused) = judge_forecasts(&[(&baseline.node, &forecast)], false) {
+            let hint = "`chinthe reload` would refuse this file; `chinthe apply --dry-run FILE` tries it on all nodes";
+            findings.push(Finding::error(refused.first_message(), hint));
+        }
     }
     findings
 }

@@ -23,7 +23,7 @@ use self::ruleset::Ruleset;
 use crate::tools::doctor::{Case, Finding, Level, Topic, commands_hint};
 use chinthe_config::{Announce, CheckKind, Forward, HealthCheckKind, Service};
 use chinthe_core::listening_addresses_at;
-use chinthe_node::trial::Baseline;
+use chinthe_reload::Baseline;
 use chinthe_report::status::{CheckedPath, PathError, PathFault, Problem, Status};
 use chinthe_wire::{any_address, beacon, tunnel};
 

@@ -2,83 +2,112 @@
 //! or a port that they use, or its `allow` admits none of a service's recent clients.
 //!
 //! The node with the file lists its [`Removals`], each node finds its own [`Clients`] of them, and
-//! [`find_cutoffs`] compares these with the file.
+//! [`Removals::find_cutoffs`] compares these with the file.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use serde::{Deserialize, Serialize};
+
 use super::baseline::Baseline;
 use super::client_history::IN_USE_FOR;
+use super::ports::{Ports, has_listener_for};
 use super::server_names::{find_unrouted_clients, list_unrouted};
-use crate::cluster::reload_messages::{Clients, Removals};
-use crate::setup::ports::{Ports, listen_addresses_overlap};
-use chinthe_config::{Config, Failure, Service, Transport};
-use chinthe_privileged::probes::{addresses_with_closed_connections, addresses_with_connections};
-use chinthe_report::status::list;
+use chinthe_config::{Config, Failure, Service, Transport, list};
+use chinthe_model::ServiceId;
 
-/// What `config` takes away from the node with this `baseline`. Without its `running`
-/// configuration, each `allow` counts as changed.
-pub(crate) fn list_removals(
-    config: &Config,
-    running: Option<&Config>,
-    baseline: &Baseline,
-) -> Removals {
-    let is_restricted = |new: &&Service| {
-        let mut old = running.iter().flat_map(|running| &running.services);
-        !new.allow.is_empty() && !old.any(|old| old.id == new.id && old.allow == new.allow)
-    };
-    let restricted = config.services.iter().filter(is_restricted);
-    Removals {
-        addresses: &running_addresses(baseline) - &BTreeSet::from_iter(config.vip_addresses()),
-        ports: &running_ports(baseline) - &configured_ports(config),
-        restricted: restricted.map(|service| service.id).collect(),
-        unrouted: list_unrouted(&baseline.services, config),
-    }
+/// What a new configuration file takes away from the running one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removals {
+    /// The addresses that no VIP has any more.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The entries of `listen` that no service has any more.
+    pub ports: Ports,
+    /// The services that get another `allow`.
+    pub restricted: BTreeSet<ServiceId>,
+    /// The services whose port stays, but none of whose clients would get a service by its server
+    /// name. Each has a text that names these clients.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unrouted: Vec<(ServiceId, String)>,
 }
 
-/// The clients that the node with this `baseline` would lose by `removals`. The daemon has recorded
-/// the clients of its own services. The kernel supplies the open connections, and the recent
-/// clients of other programs.
-pub(crate) fn find_clients(removals: &Removals, baseline: &Baseline) -> Clients {
-    let services = baseline.services.iter();
-    let restricted = services.filter(|service| {
-        removals.restricted.contains(&service.id)
-            || removals.unrouted.iter().any(|(id, _)| *id == service.id)
-    });
-    let mut clients = Clients {
-        samples: restricted
-            .map(|one| (one.id, one.clients.clone()))
-            .collect(),
-        ..Clients::default()
-    };
-    // This node may have applied the removals already.
-    let removed = &removals.addresses & &running_addresses(baseline);
-    let closed = &removals.ports & &running_ports(baseline);
-    // Reading all sockets takes long on a busy node.
-    if !removed.is_empty() || !closed.is_empty() {
-        let open = addresses_with_connections().unwrap_or_default().into_iter();
-        let open = open.map(|address| (Transport::Tcp, address));
+/// The clients that one node has had in the last minutes, of what a file removes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Clients {
+    /// The addresses and ports that they have connected to.
+    pub ports: Ports,
+    /// The addresses of VIPs at which their connections have ended.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The addresses of some clients of each restricted or unrouted service.
+    pub samples: Vec<(ServiceId, Vec<IpAddr>)>,
+}
+
+/// What the kernel of a node lists of the clients of all programs. The daemon records only those of
+/// its own services.
+#[derive(Debug, Default)]
+pub struct KernelConnections {
+    /// The local addresses and ports of the open TCP connections.
+    pub open: BTreeSet<SocketAddr>,
+    /// The local addresses at which connections have ended within [`IN_USE_FOR`].
+    pub closed: BTreeSet<IpAddr>,
+}
+
+impl Removals {
+    /// What `config` takes away from the node with this `baseline`. Without its `running`
+    /// configuration, each `allow` counts as changed.
+    pub(super) fn new(config: &Config, running: Option<&Config>, baseline: &Baseline) -> Self {
+        let is_restricted = |new: &&Service| {
+            let mut old = running.iter().flat_map(|running| &running.services);
+            !new.allow.is_empty() && !old.any(|old| old.id == new.id && old.allow == new.allow)
+        };
+        let restricted = config.services.iter().filter(is_restricted);
+        Self {
+            addresses: &running_addresses(baseline) - &BTreeSet::from_iter(config.vip_addresses()),
+            ports: &running_ports(baseline) - &configured_ports(config),
+            restricted: restricted.map(|service| service.id).collect(),
+            unrouted: list_unrouted(&baseline.services, config),
+        }
+    }
+
+    /// Whether [`find_clients`](Self::find_clients) needs the kernel's connections. Reading them
+    /// takes long on a busy node.
+    pub fn needs_kernel_connections(&self, baseline: &Baseline) -> bool {
+        !self.addresses.is_disjoint(&running_addresses(baseline))
+            || !self.ports.is_disjoint(&running_ports(baseline))
+    }
+
+    /// The clients that the node with this `baseline` would lose by these removals.
+    pub fn find_clients(&self, baseline: &Baseline, kernel: &KernelConnections) -> Clients {
+        // This node may have applied the removals already.
+        let removed = &self.addresses & &running_addresses(baseline);
+        let closed = &self.ports & &running_ports(baseline);
+        let open = kernel.open.iter().map(|address| (Transport::Tcp, *address));
         let used = baseline.used_ports.iter().copied().chain(open);
-        clients.ports = used
-            .filter(|port| removed.contains(&port.1.ip()) || has_listener_for(&closed, *port))
-            .collect();
-        clients.addresses =
-            &addresses_with_closed_connections(IN_USE_FOR).unwrap_or_default() & &removed;
+        let sampled = baseline.services.iter().filter(|service| {
+            self.restricted.contains(&service.id)
+                || self.unrouted.iter().any(|(id, _)| *id == service.id)
+        });
+        Clients {
+            ports: used
+                .filter(|port| removed.contains(&port.1.ip()) || has_listener_for(&closed, *port))
+                .collect(),
+            addresses: &kernel.closed & &removed,
+            samples: sampled.map(|one| (one.id, one.clients.clone())).collect(),
+        }
     }
-    clients
-}
 
-/// The errors to report if `config` would cut off these `clients` of the node called `node`.
-pub(crate) fn find_cutoffs(
-    config: &Config,
-    removals: &Removals,
-    node: &str,
-    clients: &Clients,
-) -> impl Iterator<Item = Failure> + use<> {
-    find_removed_addresses_in_use(config, removals, node, clients)
-        .into_iter()
-        .chain(find_allowlist_excluding_all_clients(config, clients))
-        .chain(find_unrouted_clients(removals, clients))
+    /// The errors to report if `config` would cut off these `clients` of the node called `node`.
+    pub fn find_cutoffs(
+        &self,
+        config: &Config,
+        node: &str,
+        clients: &Clients,
+    ) -> impl Iterator<Item = Failure> + use<> {
+        find_removed_addresses_in_use(config, self, node, clients)
+            .into_iter()
+            .chain(find_allowlist_excluding_all_clients(config, clients))
+            .chain(find_unrouted_clients(self, clients))
+    }
 }
 
 /// The error to report for the first service whose new `allow` admits none of its recent clients.
@@ -157,13 +186,6 @@ fn configured_ports(config: &Config) -> Ports {
         .collect()
 }
 
-/// Whether one of the `listeners` receives the traffic for this protocol, address and port, also as
-/// a wildcard listener.
-fn has_listener_for(listeners: &Ports, (transport, address): (Transport, SocketAddr)) -> bool {
-    let mut listeners = listeners.iter();
-    listeners.any(|(protocol, at)| *protocol == transport && listen_addresses_overlap(*at, address))
-}
-
 /// Whether `config` leaves this TCP address and port to a program on the nodes: the address belongs
 /// to a VIP that has the port in `local_ports`.
 fn is_local_program_port(config: &Config, (transport, address): (Transport, SocketAddr)) -> bool {
@@ -176,10 +198,6 @@ fn is_local_program_port(config: &Config, (transport, address): (Transport, Sock
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::setup::validation::RunningNodeFacts;
-    use crate::setup::{Node, example};
-    use crate::trial::client_history::ClientHistory;
-    use chinthe_core::Time;
 
     const DNS: &str = "192.0.2.53:53";
 
@@ -203,26 +221,20 @@ mod tests {
 
     /// The errors for a change of the file, if clients have `used` this transport at `DNS`.
     fn errors_of_change(old: &str, new: &str, used: Transport) -> Vec<String> {
-        let (config, identity, core) = example::started(old);
-        let node = Node {
-            config: config.into(),
-            identity,
-            digest: String::new(),
-        };
-        let mut history = ClientHistory::default();
-        history.record_port_use(used, DNS.parse().expect("an address"), Time::ZERO);
-        let baseline = Baseline::new(
-            &core.observe(Time::ZERO),
-            &node,
-            RunningNodeFacts::default(),
-            Ports::new(),
-            &history,
-            Time::ZERO,
-        );
-        let (new, ..) = example::started(new);
-        let removals = list_removals(&new, None, &baseline);
-        let clients = find_clients(&removals, &baseline);
-        let errors = find_cutoffs(&new, &removals, &baseline.node, &clients);
+        let (old, new) = (parse(old), parse(new));
+        let mut baseline = Baseline::serving(&old);
+        baseline.used_ports = [(used, DNS.parse().unwrap())].into();
+        messages(&old, &new, &baseline)
+    }
+
+    fn parse(text: &str) -> Config {
+        chinthe_config::parse(text, "test").unwrap().0
+    }
+
+    fn messages(old: &Config, new: &Config, baseline: &Baseline) -> Vec<String> {
+        let removals = Removals::new(new, Some(old), baseline);
+        let clients = removals.find_clients(baseline, &KernelConnections::default());
+        let errors = removals.find_cutoffs(new, &baseline.node, &clients);
         errors.map(|error| error.message).collect()
     }
 

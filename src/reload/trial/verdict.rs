@@ -3,16 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster::reload_messages::ReloadForecast;
-use chinthe_config::{ErrorReport, Failure};
-use chinthe_core::ReloadOutlook;
-use chinthe_report::status::list;
+use super::forecast::{Forecast, Outlook};
+use chinthe_config::{ErrorReport, Failure, list};
 
 /// Decides whether to accept a new configuration file. Returns its warnings, or the errors if it
 /// would cause an outage or cut clients off without `force`. `forecasts` has each
 /// node's name and its forecast for that same file.
 pub fn judge_forecasts(
-    forecasts: &[(&str, &ReloadForecast)],
+    forecasts: &[(&str, &Forecast)],
     force: bool,
 ) -> Result<Vec<Failure>, ErrorReport> {
     let subjects = forecasts
@@ -22,9 +20,9 @@ pub fn judge_forecasts(
     let is_outage = |subject: &usize| {
         let outlooks: Vec<_> = forecasts
             .iter()
-            .filter_map(|(_, forecast)| forecast.outlook_of_service_or_vip(*subject))
+            .filter_map(|(_, forecast)| forecast.outlook(*subject))
             .collect();
-        ReloadOutlook::is_outage(&outlooks)
+        Outlook::is_outage(&outlooks)
     };
     let outages: BTreeSet<usize> = (0..subjects.unwrap_or(0)).filter(is_outage).collect();
     let cutoffs = merge_findings(forecasts, |forecast| forecast.cutoff.iter().collect());
@@ -58,8 +56,8 @@ pub fn judge_forecasts(
 /// Collects the findings that `select` returns for each node's forecast, and prefixes each message
 /// with the names of the nodes that have it. Equal findings of several nodes appear once.
 fn merge_findings(
-    forecasts: &[(&str, &ReloadForecast)],
-    select: impl Fn(&ReloadForecast) -> Vec<&Failure>,
+    forecasts: &[(&str, &Forecast)],
+    select: impl Fn(&Forecast) -> Vec<&Failure>,
 ) -> Vec<Failure> {
     let mut merged: Vec<(&Failure, BTreeSet<&str>)> = Vec::new();
     for (node, forecast) in forecasts {

@@ -1,24 +1,22 @@
 //! Predicts what a new configuration file would do to each service and VIP of one node, from the
-//! results of a trial run of its checks. This module does no I/O.
+//! results of a trial run of its checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use super::addresses::UsedAddresses;
 use super::baseline::{Baseline, RunningBackend, RunningService};
+use super::forecast::{Finding, Forecast, Outlook, sorted_services_and_vips};
+use super::ports::listen_addresses_overlap;
 use super::server_names::lost_names_warning;
-use crate::cluster::reload_messages::{Finding, ReloadForecast};
-use crate::setup::ports::listen_addresses_overlap;
 use chinthe_config::interfaces::Interface;
 use chinthe_config::{
     Announce, Backend, Check, CheckKind, Config, Failure, Service, Track, Transport, Vip,
-    duration_text,
+    duration_text, list,
 };
-use chinthe_core::{
-    BackendId, CheckFailure, CheckResult, CommandFailure, PriorityContribution, ReloadOutlook,
-    ServiceId, TRIAL_TIME_LIMIT, Tracked, TrialResults, Verdict, Weight,
+use chinthe_model::{
+    BackendId, CheckFailure, CheckResult, CommandFailure, Mac, PriorityContribution, ServiceId,
+    TRIAL_TIME_LIMIT, Tracked, TrialResults, Verdict, Weight,
 };
-use chinthe_report::status::list;
 
 const BACKEND_HINT: &str = "compare `check` and `address` with what the backends serve";
 const NAME_HINT: &str = "check the name, and that the first server in /etc/resolv.conf answers: clients would fail until a slow lookup has ended";
@@ -27,6 +25,20 @@ const CHECK_HINT: &str =
 const TRACK_HINT: &str =
     "correct what the VIP tracks; with a `weight` other than 0, a failure only lowers the priority";
 const LISTEN_HINT: &str = "if that is not intended, correct `listen` or the VIP's address; `0.0.0.0` covers only IPv4, and `[::]` only IPv6";
+
+/// A machine outside the cluster that uses an address which the new configuration file adds to a
+/// VIP.
+#[derive(Debug, Clone, Copy)]
+pub struct ForeignAddressOwner {
+    /// The machine's MAC address.
+    pub mac: Mac,
+    /// Whether the machine has replied to the probe. If not, only an old entry of the neighbour
+    /// table names it.
+    pub has_replied: bool,
+}
+
+/// The addresses that a file adds to its VIPs, and that other machines use.
+pub type UsedAddresses = BTreeMap<IpAddr, ForeignAddressOwner>;
 
 /// The predicted state of one service's backends after a reload with the new file.
 #[derive(Default)]
@@ -53,9 +65,9 @@ pub(super) fn predict_reload_effects(
     results: &TrialResults,
     used: &UsedAddresses,
     interfaces: &[Interface],
-) -> ReloadForecast {
+) -> Forecast {
     if config.cluster.is_witness(&baseline.node) {
-        return ReloadForecast::default();
+        return Forecast::default();
     }
     let running = baseline.backends.iter().copied().collect();
     let backends = config.services.iter().map(|service| {
@@ -83,36 +95,26 @@ pub(super) fn predict_reload_effects(
         .iter()
         .map(|vip| prediction.predict_vip(vip, &unfit_groups, used));
 
-    let mut forecast = ReloadForecast::default();
+    let mut forecast = Forecast::default();
     for (subject, (outlook, failure)) in of_services.chain(of_vips).enumerate() {
-        forecast.outlooks.push(char::from(outlook as u8));
+        forecast.set_outlook(subject, outlook);
         forecast.findings.extend(failure.map(|failure| Finding {
             subject: Some(subject),
             failure,
         }));
     }
-    // Gossip carries only the first findings.
+    // The status and the log show only the first error.
     let mut findings = std::mem::take(&mut forecast.findings);
-    findings.sort_by_key(|finding| forecast.outlook_of_service_or_vip(finding.subject?));
+    findings.sort_by_key(|finding| forecast.outlook(finding.subject?));
     let warnings = prediction.collect_warnings(used).into_iter();
     findings.extend(warnings.map(|failure| Finding {
         subject: None,
         failure,
     }));
-    ReloadForecast {
+    Forecast {
         findings,
         ..forecast
     }
-}
-
-/// The services and the VIPs in the order of [`ReloadForecast::outlooks`], which is the same on all
-/// nodes.
-pub(super) fn sorted_services_and_vips(config: &Config) -> (Vec<&Service>, Vec<&Vip>) {
-    let mut services = Vec::from_iter(&config.services);
-    services.sort_by_key(|service| service.id);
-    let mut vips = Vec::from_iter(&config.vips);
-    vips.sort_by_key(|vip| vip.id);
-    (services, vips)
 }
 
 fn predict_backends(
@@ -194,16 +196,16 @@ impl ReloadPredictor<'_> {
         &self,
         service: &Service,
         unfit_groups: &BTreeSet<&str>,
-    ) -> (ReloadOutlook, Option<Failure>) {
+    ) -> (Outlook, Option<Failure>) {
         let name = &service.name;
         let backends = &self.backends[&service.id];
         let failures = list("", backends.failures.iter().cloned(), "; ");
         if backends.has_usable {
             let is_fit = |vip: &Vip| !unfit_groups.contains(vip.elected_as());
             let outlook = if self.config.gets_clients(service.id, is_fit) {
-                ReloadOutlook::Serves
+                Outlook::Serves
             } else {
-                ReloadOutlook::Idle
+                Outlook::Idle
             };
             let message = format!("some backends of `{name}` fail their check: {failures}");
             return (
@@ -215,7 +217,7 @@ impl ReloadPredictor<'_> {
         }
         let is_served = self.is_service_served_now(service);
         if backends.failures.is_empty() && !is_served {
-            return (ReloadOutlook::Idle, None);
+            return (Outlook::Idle, None);
         }
         let stays_here = |vip: &Vip| {
             let is_tracked = vip
@@ -225,11 +227,11 @@ impl ReloadPredictor<'_> {
             !is_tracked && self.is_held_here(vip)
         };
         let outlook = if !is_served {
-            ReloadOutlook::Idle
+            Outlook::Idle
         } else if self.config.vips_of(service.id).any(stays_here) {
-            ReloadOutlook::Breaks
+            Outlook::Breaks
         } else {
-            ReloadOutlook::Loses
+            Outlook::Loses
         };
         let failure = if backends.failures.is_empty() {
             let message = format!("the file removes the last usable backend of `{name}`");
@@ -250,15 +252,15 @@ impl ReloadPredictor<'_> {
         vip: &Vip,
         unfit_groups: &BTreeSet<&str>,
         used: &UsedAddresses,
-    ) -> (ReloadOutlook, Option<Failure>) {
+    ) -> (Outlook, Option<Failure>) {
         let name = &vip.name;
         if let Some(failure) =
             find_address_conflict(vip, used, true).or_else(|| self.find_lost_listeners(vip))
         {
-            return (ReloadOutlook::Breaks, Some(failure));
+            return (Outlook::Breaks, Some(failure));
         }
         if !unfit_groups.contains(vip.elected_as()) {
-            return (ReloadOutlook::Serves, None);
+            return (Outlook::Serves, None);
         }
         let mut group = self
             .config
@@ -275,20 +277,20 @@ impl ReloadPredictor<'_> {
                 format!("`{interface}` is down, or has no carrier"),
                 "`ip link` lists the interfaces",
             ),
-            (None, None) => return (ReloadOutlook::Idle, None),
+            (None, None) => return (Outlook::Idle, None),
         };
         let failure = Failure::new(
             format!("the node can't hold `{name}` with the new file: {reason}"),
             hint,
         );
         if is_held_here {
-            return (ReloadOutlook::Loses, Some(failure));
+            return (Outlook::Loses, Some(failure));
         }
         let is_eligible = self
             .baseline
             .running_vips_replaced_by(vip)
             .all(|old| old.is_eligible);
-        (ReloadOutlook::Idle, is_eligible.then_some(failure))
+        (Outlook::Idle, is_eligible.then_some(failure))
     }
 
     fn interface_without_link<'v>(&self, vip: &'v Vip) -> Option<&'v String> {
@@ -603,55 +605,38 @@ fn client_facing_addresses(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::setup::validation::RunningNodeFacts;
-    use crate::setup::{Node, example};
-    use crate::trial::client_history::ClientHistory;
     use crate::trial::firewall::FirewallEffects;
-    use ReloadOutlook::{Breaks, Idle, Loses, Serves};
-    use chinthe_core::{CheckFailure, Time};
+    use Outlook::{Breaks, Idle, Loses, Serves};
 
     const TRACKED: &str = "track = [{ service = 'web' }]";
     const WEIGHTED: &str = "track = [{ service = 'web', weight = 20 }]";
     const UNTRACKED: &str = "";
 
     /// A node that serves a service with one backend at a VIP. `track` is a line of the VIP's table.
-    fn serving(track: &str, is_holder: bool) -> (Node, Baseline) {
-        let (config, identity, core) = example::started(&format!(
+    fn serving(track: &str, is_holder: bool) -> (Config, Baseline) {
+        let text = format!(
             "[cluster]\nname = 'a'\nseeds = []\n\
              [[vip]]\nname = 'vi_1'\naddress = '192.0.2.69'\ninterface = 'eth1'\n{track}\n\
              [[service]]\nname = 'web'\nlisten = ['192.0.2.69:80']\n\
              backend = [{{ name = 'one', address = '192.0.2.1:80' }}]\n"
-        ));
-        let node = Node {
-            config: config.into(),
-            identity,
-            digest: String::new(),
-        };
-        let mut baseline = Baseline::new(
-            &core.observe(Time::ZERO),
-            &node,
-            RunningNodeFacts::default(),
-            BTreeSet::new(),
-            &ClientHistory::default(),
-            Time::ZERO,
         );
-        baseline.services[0].is_served = true;
-        baseline.vips[0].is_excluded = false;
+        let (config, _) = chinthe_config::parse(&text, "test").unwrap();
+        let mut baseline = Baseline::serving(&config);
         baseline.vips[0].is_held_here = is_holder;
-        (node, baseline)
+        (config, baseline)
     }
 
     /// The outlooks of that service and of its VIP. `passes` is the trial's result for the backend.
-    fn outlooks(track: &str, is_holder: bool, passes: bool) -> [ReloadOutlook; 2] {
-        let (node, baseline) = serving(track, is_holder);
+    fn outlooks(track: &str, is_holder: bool, passes: bool) -> [Outlook; 2] {
+        let (config, baseline) = serving(track, is_holder);
         let result = passes.then_some(()).ok_or(CheckFailure::Refused);
         let results = TrialResults {
-            backends: [(node.config.services[0].backends[0].id, Some(result))].into(),
+            backends: [(config.services[0].backends[0].id, Some(result))].into(),
             ..TrialResults::default()
         };
         let used = UsedAddresses::new();
-        let forecast = predict_reload_effects(&node.config, &baseline, &results, &used, &[]);
-        [0, 1].map(|subject| forecast.outlook_of_service_or_vip(subject).unwrap())
+        let forecast = predict_reload_effects(&config, &baseline, &results, &used, &[]);
+        [0, 1].map(|subject| forecast.outlook(subject).unwrap())
     }
 
     #[test]
@@ -677,15 +662,15 @@ mod tests {
     #[test]
     fn a_firewall_that_would_block_a_service_counts_only_on_a_node_that_serves_it_now() {
         for (is_served, outlook) in [(true, Loses), (false, Idle)] {
-            let (node, mut baseline) = serving(UNTRACKED, true);
+            let (config, mut baseline) = serving(UNTRACKED, true);
             baseline.services[0].is_served = is_served;
             let effects = FirewallEffects {
-                blocked: vec![node.config.services[0].id],
+                blocked: vec![config.services[0].id],
                 opened: Vec::new(),
             };
-            let mut forecast = ReloadForecast::default();
-            forecast.add_firewall_effects(&node.config, &baseline, &effects);
-            assert_eq!(forecast.outlook_of_service_or_vip(0), Some(outlook));
+            let mut forecast = Forecast::default();
+            forecast.add_firewall_effects(&config, &baseline, &effects);
+            assert_eq!(forecast.outlook(0), Some(outlook));
             assert_eq!(forecast.findings.len(), usize::from(is_served));
         }
     }

@@ -5,16 +5,14 @@
 //! The daemon can't send ARP or ND itself. So it sends packets to the address, and looks for the
 //! reply to the kernel's own request in the neighbour table.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::baseline::Baseline;
-use chinthe_config::{Announce, Config};
-use chinthe_core::{Mac, ProbeMethod};
+use chinthe_core::Mac;
 use chinthe_privileged::probes::look_up_neighbour_entry;
+use chinthe_reload::{Baseline, ForeignAddressOwner, Trial, UsedAddresses};
 
 /// The discard port (RFC 863), to which the probes of an address are sent. Usually nothing listens
 /// there, but a machine that has the address shows itself by refusing the connection.
@@ -24,49 +22,22 @@ const TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a probe waits for the kernel to verify a stale entry of the neighbour table. The kernel
 /// does that 5 s after the entry's use (`delay_first_probe_time`).
 const STALE_TIMEOUT: Duration = Duration::from_secs(6);
-/// The maximum number of new VIP addresses that are probed for one configuration file. Each takes a
-/// thread, and one of the 1,024 entries of the neighbour table.
-const MAX_PROBED: usize = 128;
 
-/// A machine outside the cluster that uses an address which the new configuration file adds to a
-/// VIP.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ForeignAddressOwner {
-    pub(super) mac: Mac,
-    /// Whether the machine has replied to the probe. If not, only an old entry of the neighbour
-    /// table names it.
-    pub(super) has_replied: bool,
-}
-
-pub(super) type UsedAddresses = BTreeMap<IpAddr, ForeignAddressOwner>;
-
-/// Probes the VIP addresses that `config` adds, on other threads, while this thread runs `work`.
+/// Probes the VIP addresses that a file adds, on other threads, while this thread runs `work`.
 /// Returns the result of `work`, and the addresses that machines outside the cluster use.
 pub(super) fn probe_new_vip_addresses_during<T>(
-    config: &Config,
+    trial: Trial<'_>,
     baseline: &Baseline,
     work: impl FnOnce() -> T,
 ) -> (T, UsedAddresses) {
-    let known: BTreeSet<_> = baseline
-        .vips
-        .iter()
-        .flat_map(|vip| &vip.addresses)
-        .collect();
-    // With `vrrp` keepalived is meant to have the address. With `probe = "none"` the network
-    // itself may answer for each address.
-    let vips = config.vips.iter().filter(|vip| {
-        vip.vrrp.is_none() && vip.announce == Announce::Arp && vip.probe == ProbeMethod::Arp
-    });
-    let added = vips
-        .flat_map(chinthe_config::Vip::ips)
-        .filter(|ip| !known.contains(ip));
+    let added = trial.addresses_to_probe(baseline);
     thread::scope(|scope| {
         let start = |ip| {
             thread::Builder::new()
                 .spawn_scoped(scope, move || Some((ip, find_foreign_owner(ip, baseline)?)))
                 .ok()
         };
-        let probes: Vec<_> = added.take(MAX_PROBED).filter_map(start).collect();
+        let probes: Vec<_> = added.into_iter().filter_map(start).collect();
         let result = work();
         let used = probes.into_iter().filter_map(|probe| probe.join().ok()?);
         (result, used.collect())

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::setup::ports::Ports;
+use super::ports::Ports;
 use chinthe_config::Transport;
-use chinthe_core::{ServiceId, Time};
+use chinthe_model::{ServiceId, Time};
 
 /// An address and port of a service counts as in use for this long after its last client.
-pub(super) const IN_USE_FOR: Duration = Duration::from_secs(300);
+pub const IN_USE_FOR: Duration = Duration::from_secs(300);
 /// The maximum number of local addresses with ports whose last use is stored, for each protocol. A
 /// limit is needed because a wildcard listener can get clients at any number of addresses.
 const MAX_ENTRIES: usize = 65_536;
@@ -24,7 +24,7 @@ const MAX_CLIENTS: usize = 64;
 /// When a client last used each address and port of this node's services, and some recent client
 /// addresses of each service. A new daemon inherits it in an upgrade.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct ClientHistory {
+pub struct ClientHistory {
     tcp: BTreeMap<SocketAddr, Time>,
     udp: BTreeMap<SocketAddr, Time>,
     /// The addresses of each service's latest clients, each with the time of its last arrival.
@@ -32,7 +32,8 @@ pub(crate) struct ClientHistory {
 }
 
 impl ClientHistory {
-    pub(crate) fn record_port_use(&mut self, transport: Transport, address: SocketAddr, now: Time) {
+    /// Records that a client has used this local address.
+    pub fn record_port_use(&mut self, transport: Transport, address: SocketAddr, now: Time) {
         let times = match transport {
             Transport::Tcp => &mut self.tcp,
             Transport::Udp => &mut self.udp,
@@ -43,7 +44,8 @@ impl ClientHistory {
         }
     }
 
-    pub(crate) fn record_client(&mut self, service: ServiceId, address: IpAddr, now: Time) {
+    /// Records that the client at `address` has used a service.
+    pub fn record_client(&mut self, service: ServiceId, address: IpAddr, now: Time) {
         let times = self.clients.entry(service).or_default();
         times.insert(address, now);
         if times.len() > MAX_CLIENTS
@@ -53,7 +55,8 @@ impl ClientHistory {
         }
     }
 
-    pub(crate) fn remove_expired(&mut self, now: Time) {
+    /// Removes all records that are older than [`IN_USE_FOR`].
+    pub fn remove_expired(&mut self, now: Time) {
         for times in [&mut self.tcp, &mut self.udp] {
             times.retain(|_, at| now.since(*at) < IN_USE_FOR);
         }
@@ -64,12 +67,13 @@ impl ClientHistory {
     }
 
     /// The addresses of some of the latest clients of a service.
-    pub(crate) fn recent_clients(&self, service: ServiceId) -> impl Iterator<Item = IpAddr> {
+    pub fn recent_clients(&self, service: ServiceId) -> impl Iterator<Item = IpAddr> {
         let times = self.clients.get(&service).into_iter();
         times.flat_map(|times| times.keys().copied())
     }
 
-    pub(crate) fn service_ports_with_recent_clients(&self) -> Ports {
+    /// The local addresses that clients have used.
+    pub fn service_ports_with_recent_clients(&self) -> Ports {
         let tcp = self.tcp.keys().map(|address| (Transport::Tcp, *address));
         let udp = self.udp.keys().map(|address| (Transport::Udp, *address));
         tcp.chain(udp).collect()

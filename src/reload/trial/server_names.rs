@@ -3,11 +3,10 @@
 
 use super::baseline::RunningService;
 use super::client_history::IN_USE_FOR;
-use crate::cluster::reload_messages::{Clients, Removals};
-use crate::setup::ports::listen_addresses_overlap;
-use chinthe_config::{Config, Failure, Service, is_name_covered};
-use chinthe_core::ServiceId;
-use chinthe_report::status::list;
+use super::cutoff::{Clients, Removals};
+use super::ports::listen_addresses_overlap;
+use chinthe_config::{Config, Failure, Service, is_name_covered, list};
+use chinthe_model::ServiceId;
 
 const HINT: &str = "check `server_names` and `enabled` for a typing error, and whether the file lacks a later change";
 const DEFAULT_CLIENTS: &str = "clients without a known name";
