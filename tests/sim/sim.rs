@@ -13,6 +13,7 @@
 //! * `policy` plays half an hour of lasting faults and commands, and checks who holds each VIP.
 //! * `limits` plays clients and proxies, and checks that a backend's limit holds for all nodes together.
 //! * `disks` stops and starts all nodes between commands, and checks that the latest commands apply.
+//! * `reloads` runs the protocol of `src/reload` alone, with lost messages and restarts.
 //! * Faults at exact steps of an election: `scenarios` has named scripts, and `search` tries all
 //!   placements.
 //! * Other scripted tests: `like_keepalived` (who holds the VIP, with the clusters of `cluster`),
@@ -41,6 +42,7 @@ mod next_steps;
 mod overload;
 mod path_checks;
 mod policy;
+mod reloads;
 mod replication;
 mod ring;
 mod run;

@@ -184,7 +184,7 @@ impl ExpectedNode {
 #[cfg(test)]
 impl Baseline {
     /// The node `ha1` with `config`. It serves all services, holds all VIPs, and has no clients.
-    pub(super) fn serving(config: &Config) -> Self {
+    pub(crate) fn serving(config: &Config) -> Self {
         let services = config.services.iter().map(|service| RunningService {
             id: service.id,
             transport: service.transport,

@@ -12,9 +12,13 @@ use serde::{Deserialize, Serialize};
 use super::baseline::Baseline;
 use super::client_history::IN_USE_FOR;
 use super::ports::{Ports, has_listener_for};
-use super::server_names::{find_unrouted_clients, list_unrouted};
+use super::server_names::{find_unrouted_clients, has_lost_name, list_unrouted};
 use chinthe_config::{Config, Failure, Service, Transport, list};
 use chinthe_model::ServiceId;
+
+/// The most entries of each list in a question, which may have 48 KiB. One entry with clients is enough
+/// to refuse a file.
+const MAX_ASKED: usize = 256;
 
 /// What a new configuration file takes away from the running one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +33,8 @@ pub struct Removals {
     /// name. Each has a text that names these clients.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unrouted: Vec<(ServiceId, String)>,
+    /// Whether any server name leads to no service any more.
+    pub has_lost_name: bool,
 }
 
 /// The clients that one node has had in the last minutes, of what a file removes.
@@ -66,6 +72,26 @@ impl Removals {
             ports: &running_ports(baseline) - &configured_ports(config),
             restricted: restricted.map(|service| service.id).collect(),
             unrouted: list_unrouted(&baseline.services, config),
+            has_lost_name: has_lost_name(&baseline.services, config),
+        }
+    }
+
+    /// Whether the file removes an address, a port or a server name.
+    pub fn closes_anything(&self) -> bool {
+        !self.addresses.is_empty() || !self.ports.is_empty() || self.has_lost_name
+    }
+
+    /// The part that another node needs for [`find_clients`](Self::find_clients), cut to the size of
+    /// a question.
+    #[must_use]
+    pub fn for_question(&self) -> Self {
+        let unrouted = self.unrouted.iter().map(|(id, _)| (*id, String::new()));
+        Self {
+            addresses: self.addresses.iter().copied().take(MAX_ASKED).collect(),
+            ports: self.ports.iter().copied().take(MAX_ASKED).collect(),
+            restricted: self.restricted.iter().copied().take(MAX_ASKED).collect(),
+            unrouted: unrouted.take(MAX_ASKED).collect(),
+            has_lost_name: self.has_lost_name,
         }
     }
 
@@ -266,5 +292,42 @@ mod tests {
                 "the file removes {DNS}/tcp, which clients have used in the last 5 minutes"
             )]
         );
+    }
+
+    #[test]
+    fn an_allow_that_is_copied_from_another_service_is_judged_by_the_clients_of_its_new_one() {
+        const ALLOW: &str = "allow = ['10.0.0.0/8']";
+        let with = |allow_of_web: &str| {
+            parse(&format!(
+                "[cluster]\nname = 'a'\nseeds = []\n\
+                 [[service]]\nname = 'web'\nlisten = ['80']\n{allow_of_web}\n\
+                 [[service]]\nname = 'admin'\nlisten = ['81']\n{ALLOW}\n"
+            ))
+        };
+        let (old, new) = (with(""), with(ALLOW));
+        let mut baseline = Baseline::serving(&old);
+        for service in &mut baseline.services {
+            service.clients = vec![[203, 0, 113, 7].into()];
+        }
+        assert_eq!(
+            messages(&old, &new, &baseline),
+            ["`allow` of `web` admits none of its latest clients, such as 203.0.113.7"]
+        );
+    }
+
+    #[test]
+    fn the_question_about_any_removals_has_less_than_48_kib() {
+        let addresses = || (0..2000).map(|number| IpAddr::from([0xf000 + number; 8]));
+        let services = || (0..2000).map(|number| ServiceId(u64::MAX - number));
+        let ports = addresses().map(|ip| (Transport::Tcp, (ip, u16::MAX).into()));
+        let removals = Removals {
+            addresses: addresses().collect(),
+            ports: ports.collect(),
+            restricted: services().collect(),
+            unrouted: services().map(|id| (id, "x".repeat(500))).collect(),
+            has_lost_name: true,
+        };
+        let json = serde_json::to_string(&removals.for_question()).unwrap();
+        assert!(json.len() < 47 * 1024, "{}", json.len());
     }
 }

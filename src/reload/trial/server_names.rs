@@ -42,12 +42,22 @@ fn lost_names(old: &RunningService, config: &Config) -> Vec<String> {
     lost.map(|name| format!("`{name}`")).collect()
 }
 
+/// Most clusters have no names, and the search for lost ones compares all services with each other.
+fn has_names(running: &[RunningService], config: &Config) -> bool {
+    !config.name_routes.is_empty() || running.iter().any(|old| !old.server_names.is_empty())
+}
+
+/// The value of [`Removals::has_lost_name`].
+pub(super) fn has_lost_name(running: &[RunningService], config: &Config) -> bool {
+    has_names(running, config) && (running.iter()).any(|old| !lost_names(old, config).is_empty())
+}
+
 /// The value of [`Removals::unrouted`].
 pub(super) fn list_unrouted(
     running: &[RunningService],
     config: &Config,
 ) -> Vec<(ServiceId, String)> {
-    if config.name_routes.is_empty() && running.iter().all(|old| old.server_names.is_empty()) {
+    if !has_names(running, config) {
         return Vec::new();
     }
     let unrouted = running.iter().filter_map(|old| {

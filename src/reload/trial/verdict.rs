@@ -1,7 +1,7 @@
 //! Decides whether a new configuration file is accepted, and with which warnings, from the
 //! forecasts of all nodes that would apply it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::forecast::{Forecast, Outlook};
 use chinthe_config::{ErrorReport, Failure, list};
@@ -43,7 +43,7 @@ pub fn judge_forecasts(
     });
     errors.extend(cutoffs);
     if errors.is_empty() {
-        // The finding has not fitted into the answer of its node.
+        // A VIP can be lost without a finding of its own, and a refusal needs a reason.
         errors.push(Failure::new(
             "a service or a VIP is not served with the new file",
             "`chinthe doctor` on each node shows why",
@@ -60,12 +60,14 @@ fn merge_findings(
     select: impl Fn(&Forecast) -> Vec<&Failure>,
 ) -> Vec<Failure> {
     let mut merged: Vec<(&Failure, BTreeSet<&str>)> = Vec::new();
+    let mut positions = BTreeMap::new();
     for (node, forecast) in forecasts {
         for failure in select(forecast) {
-            match merged.iter_mut().find(|(known, _)| *known == failure) {
-                Some((_, nodes)) => nodes.extend([*node]),
-                None => merged.push((failure, [*node].into())),
-            }
+            let position = *positions.entry(failure).or_insert_with(|| {
+                merged.push((failure, BTreeSet::new()));
+                merged.len() - 1
+            });
+            merged[position].1.insert(*node);
         }
     }
     let with_names = merged.into_iter().map(|(failure, nodes)| {

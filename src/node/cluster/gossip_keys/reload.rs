@@ -132,6 +132,7 @@ mod tests {
             addresses: addresses().collect(),
             ports: ports().collect(),
             restricted: services().collect(),
+            has_lost_name: true,
             unrouted: services().map(|id| (id, "x".repeat(500))).collect(),
         };
         let request = ReloadStepRequest {

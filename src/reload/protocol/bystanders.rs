@@ -1,0 +1,59 @@
+//! The bystanders of a reload: the running nodes that keep their configuration.
+//!
+//! A backup has no clients, so its own trial accepts a typing error in a port. After the next failover,
+//! that is an outage. So the coordinator also judges its file by the clients of the bystanders.
+
+use std::collections::BTreeMap;
+
+use super::host::Candidate;
+use super::messages::{Answer, Answers, NoAnswer};
+use crate::trial::Forecast;
+use chinthe_config::Failure;
+
+/// What the coordinator's file would do to each bystander, by its name.
+#[derive(Debug, Default)]
+pub(super) struct Bystanders(BTreeMap<String, Forecast>);
+
+impl Bystanders {
+    /// Adds the answers to `Clients`. A node without an answer may have clients of all that the file
+    /// closes.
+    pub(super) fn add_clients(&mut self, own: &Candidate, answers: Answers) {
+        for (name, answer) in answers {
+            let clients = answer.and_then(|answer| match answer {
+                Answer::Clients(clients) => Ok(clients),
+                _ => Err(NoAnswer::Unreadable),
+            });
+            let mut forecast = Forecast::default();
+            match clients {
+                Ok(clients) => (own.removals)
+                    .find_cutoffs(&own.config, &name, &clients)
+                    .for_each(|cutoff| forecast.add_cutoff(cutoff)),
+                Err(reason) if own.removals.closes_anything() => forecast.add_cutoff(Failure::new(
+                    format!("the file removes an address, a port or a server name, and the clients of that node are unknown: {reason}"),
+                    "look for a typing error; otherwise reload when that node answers, and has the same version",
+                )),
+                Err(_) => {}
+            }
+            self.0.insert(name, forecast);
+        }
+    }
+
+    /// Adds the answers to `Forecast`. Only a node that has the coordinator's file counts.
+    pub(super) fn add_forecasts(&mut self, own: &Candidate, answers: Answers) {
+        for (name, answer) in answers {
+            if let Ok(Answer::Checked(theirs)) = answer
+                && theirs.digest == own.checked.digest
+            {
+                let mut forecast = theirs.forecast;
+                // The node's own cutoff includes the one that follows from its clients.
+                let from_clients = self.0.remove(&name).and_then(|known| known.cutoff);
+                forecast.cutoff = forecast.cutoff.or(from_clients);
+                self.0.insert(name, forecast);
+            }
+        }
+    }
+
+    pub(super) fn forecasts(&self) -> impl Iterator<Item = (&str, &Forecast)> {
+        self.0.iter().map(|(name, theirs)| (name.as_str(), theirs))
+    }
+}

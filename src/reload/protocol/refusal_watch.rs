@@ -1,0 +1,103 @@
+//! The watch over files that a reload of the cluster has refused. They stay on the disk, where the
+//! next start would use them. So the status shows their error until they are corrected.
+//!
+//! ```text
+//!   Off ── a refusal ──> Due ── its time ──> Trying ── the files are good ──> Off
+//!                         ^────── they are not ──┘
+//! ```
+
+use std::time::Duration;
+
+use super::host::{Candidate, TrialError};
+use chinthe_model::Time;
+
+/// How often refused files are tried again.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct RefusalWatch {
+    state: State,
+    remembered: Option<Refusal>,
+}
+
+#[derive(Debug, Default)]
+enum State {
+    #[default]
+    Off,
+    Due(Time),
+    Trying,
+}
+
+/// A refusal whose cause is too costly to test every [`INTERVAL`], such as a failed health check.
+/// It stands for as long as the configuration on disk has this digest.
+#[derive(Debug)]
+struct Refusal {
+    /// `None` until the next trial, if `apply` has refused the files on disk.
+    digest: Option<String>,
+    error: String,
+}
+
+impl RefusalWatch {
+    pub(super) fn start(&mut self, now: Time) {
+        if !matches!(self.state, State::Trying) {
+            self.state = State::Due(now);
+        }
+    }
+
+    pub(super) fn remember(&mut self, digest: Option<String>, error: &str) {
+        let error = error.to_owned();
+        self.remembered = Some(Refusal { digest, error });
+    }
+
+    pub(super) fn forget(&mut self) {
+        self.remembered = None;
+    }
+
+    pub(super) fn due_at(&self) -> Option<Time> {
+        match self.state {
+            State::Due(at) => Some(at),
+            State::Off | State::Trying => None,
+        }
+    }
+
+    /// Returns whether the caller has to start a trial now.
+    pub(super) fn begin_trial_if_due(&mut self, now: Time) -> bool {
+        let is_due = self.due_at().is_some_and(|at| at <= now);
+        if is_due {
+            self.state = State::Trying;
+        }
+        is_due
+    }
+
+    /// Returns the error that the files have now. The watch ends if they have none.
+    pub(super) fn end_trial(
+        &mut self,
+        result: Result<Candidate, TrialError>,
+        now: Time,
+    ) -> Option<String> {
+        let error = match result {
+            Ok(candidate) => self.remembered_error_of(&candidate),
+            Err(error) => {
+                self.remembered.take_if(|refusal| refusal.digest.is_none());
+                Some(error.into_report().first_message().to_owned())
+            }
+        };
+        match error {
+            Some(_) => self.postpone(now),
+            None => self.state = State::Off,
+        }
+        error
+    }
+
+    pub(super) fn postpone(&mut self, now: Time) {
+        self.state = State::Due(now + INTERVAL);
+    }
+
+    fn remembered_error_of(&mut self, candidate: &Candidate) -> Option<String> {
+        let on_disk = &candidate.checked.digest;
+        let refusal = self.remembered.as_mut()?;
+        let refused = refusal.digest.get_or_insert_with(|| on_disk.clone());
+        // With `--force`, the refused configuration can be the running one by now.
+        (refused == on_disk && *on_disk != candidate.running_digest).then(|| refusal.error.clone())
+    }
+}

@@ -1,0 +1,203 @@
+//! Single commands of the node `ha1`, with scripted answers. The simulator has the races and faults.
+
+use std::time::Duration;
+
+use super::*;
+use crate::trial::{Baseline, Clients, ExpectedNode, Trial};
+use chinthe_config::{Config, ErrorReport, Failure};
+
+/// The handle of files is their digest.
+type Machine = Reloader<String, ()>;
+
+const NOW: Time = Time::ZERO;
+const RUNNING: &str = "[cluster]\nname = 'a'\nseeds = []\n\
+    [[vip]]\nname = 'v'\naddresses = ['192.0.2.69', '192.0.2.70']\ninterface = 'eth1'\n\
+    [[service]]\nname = 'web'\nlisten = ['0.0.0.0:443']\nserver_names = ['a.org', 'b.org']\n";
+
+fn parse(text: &str) -> Config {
+    chinthe_config::parse(text, "test").unwrap().0
+}
+
+/// The result of a trial of the running file, in which `from` has become `to`.
+fn tried(from: &str, to: &str) -> (String, Candidate) {
+    let (running, config) = (parse(RUNNING), parse(&RUNNING.replace(from, to)));
+    let trial = Trial {
+        config: &config,
+        running: Some(&running),
+    };
+    let candidate = Candidate {
+        removals: trial.removals(&Baseline::serving(&running)),
+        is_changed: config != running,
+        config: config.into(),
+        running_digest: "running".into(),
+        checked: Checked {
+            digest: to.into(),
+            ..Checked::default()
+        },
+    };
+    (to.into(), candidate)
+}
+
+fn outputs(machine: &mut Machine) -> Vec<Output<String, ()>> {
+    std::iter::from_fn(|| machine.poll_output()).collect()
+}
+
+/// Runs a command beside `ha2`, which gives `answer` to each question.
+fn run(
+    (scope, force): (Scope, bool),
+    is_absent: bool,
+    trial: &Result<(String, Candidate), TrialError>,
+    answer: &Result<Answer, NoAnswer>,
+) -> Conclusion<String> {
+    let ha2 = ExpectedNode {
+        host: "192.0.2.22".into(),
+        is_absent,
+        has_stopped: false,
+        entries: Vec::new(),
+    };
+    let view = ClusterView {
+        node: "ha1".into(),
+        cluster: "a".into(),
+        expected: [("ha2".into(), ha2)].into(),
+        ..ClusterView::default()
+    };
+    let mut machine = Machine::default();
+    let by = "root".to_owned();
+    machine.start(Command { by, force, scope }, view, NOW);
+    loop {
+        match machine.poll_output().expect("the command has not ended") {
+            Output::Try { .. } => machine.handle_trial(trial.clone(), NOW),
+            Output::Ask(_) => machine.handle_answers([("ha2".into(), answer.clone())].into(), NOW),
+            Output::Conclude(conclusion) => return conclusion,
+            _ => {}
+        }
+    }
+}
+
+fn cluster(without: &[&str], is_tried: bool) -> Scope {
+    Scope::Cluster {
+        id: ReloadId(1),
+        without: without.iter().map(ToString::to_string).collect(),
+        is_tried,
+    }
+}
+
+fn refusal_of(conclusion: Conclusion<String>) -> Option<String> {
+    match conclusion {
+        Conclusion::Refuse(error) => Some(error.to_string()),
+        Conclusion::Apply(..) | Conclusion::Upgrade(..) => None,
+    }
+}
+
+#[test]
+fn a_removal_needs_force_while_a_running_node_does_not_answer() {
+    let upgrade = Scope::Upgrade {
+        has_new_binary: false,
+    };
+    let without_ha2 = |is_tried| cluster(&["ha2"], is_tried);
+    for scope in [Scope::Node, upgrade, without_ha2(false), without_ha2(true)] {
+        for (from, to) in [(".70", ".71"), (":443", ":444"), ("b.org", "b.ogr")] {
+            let trial = Ok(tried(from, to));
+            let refusal = |force, is_absent, answer| {
+                refusal_of(run((scope.clone(), force), is_absent, &trial, &answer))
+            };
+            for reason in [
+                NoAnswer::Unreachable,
+                NoAnswer::Late,
+                NoAnswer::OtherVersion,
+                NoAnswer::Unreadable,
+            ] {
+                let error = refusal(false, false, Err(reason)).expect(to);
+                let start = "error: on `ha2`: the file removes an address, a port or a server name";
+                assert!(error.starts_with(start), "{error}");
+                assert!(error.contains(&reason.to_string()) && error.contains("--force"));
+                assert_eq!(refusal(true, false, Err(reason)), None);
+                assert_eq!(refusal(false, true, Err(reason)), None);
+            }
+            let no_clients = Ok(Answer::Clients(Clients::default()));
+            assert_eq!(refusal(false, false, no_clients), None);
+        }
+    }
+}
+
+#[test]
+fn a_file_that_removes_nothing_passes_while_a_running_node_does_not_answer() {
+    for added in ["allow = ['10.0.0.0/8']", "max_connections = 7"] {
+        let trial = Ok(tried("server_names", &format!("{added}\nserver_names")));
+        let conclusion = run((Scope::Node, false), false, &trial, &Err(NoAnswer::Late));
+        assert_eq!(refusal_of(conclusion), None);
+    }
+}
+
+#[test]
+fn a_participant_of_another_version_prevents_even_a_forced_reload() {
+    let command = (cluster(&[], false), true);
+    let answer = Err(NoAnswer::OtherVersion);
+    let conclusion = run(command, false, &Ok(tried("", "")), &answer);
+    assert_eq!(
+        refusal_of(conclusion).unwrap(),
+        "error: node `ha2`: it runs another version of chinthe\n\
+         hint: no node has reloaded; upgrade all nodes first, or run `chinthe reload` on each one"
+    );
+}
+
+#[test]
+fn only_a_new_binary_starts_in_spite_of_invalid_files() {
+    let trial = Err(TrialError::Invalid(Failure::without_hint("wrong").into()));
+    let upgrade = |has_new_binary| {
+        let command = (Scope::Upgrade { has_new_binary }, false);
+        run(command, false, &trial, &Err(NoAnswer::Late))
+    };
+    assert_eq!(refusal_of(upgrade(false)).unwrap(), "error: wrong");
+    let Conclusion::Upgrade(verdict, warnings) = upgrade(true) else {
+        panic!("no new daemon starts");
+    };
+    assert_eq!(verdict, FileVerdict::Invalid("wrong".into()));
+    assert!(warnings[0].message.ends_with("the file is refused: wrong"));
+}
+
+#[test]
+fn a_refusal_by_apply_is_shown_until_the_file_on_disk_changes() {
+    let mut machine = Machine::default();
+    machine.handle_refusal_by_apply("a check fails", NOW);
+    let mut shown_after = |trial| {
+        let now = machine.poll_timeout().expect("the watch goes on");
+        machine.handle_timeout(now);
+        machine.handle_trial(trial, now);
+        match outputs(&mut machine).pop() {
+            Some(Output::ShowFileError(error)) => error,
+            other => panic!("{other:?}"),
+        }
+    };
+    let invalid = TrialError::Invalid(ErrorReport::from_lines("a mistake"));
+    let refused = || Ok(tried(":443", ":444"));
+    assert_eq!(shown_after(refused()).unwrap(), "a check fails");
+    assert_eq!(shown_after(Err(invalid)).unwrap(), "a mistake");
+    assert_eq!(shown_after(refused()).unwrap(), "a check fails");
+    assert_eq!(shown_after(Ok(tried(":443", ":445"))), None);
+    assert_eq!(machine.poll_timeout(), None);
+}
+
+#[test]
+fn a_participant_applies_its_files_once_and_only_within_a_minute() {
+    for (seconds, applications) in [(59, 1), (60, 0)] {
+        let (mut machine, id) = (Machine::default(), ReloadId(7));
+        let is_tried = false;
+        machine.handle_question("ha2", Question::Check { id, is_tried }, (), "running");
+        machine.handle_trial(Ok(tried(":443", ":444")), NOW);
+        machine.handle_timeout(NOW + Duration::from_secs(seconds));
+        for _ in 0..2 {
+            let by = "root".to_owned();
+            machine.handle_question("ha2", Question::Apply { id, by }, (), "running");
+        }
+        let outputs = outputs(&mut machine);
+        let applied = outputs.iter().filter(|output| {
+            matches!(output, Output::Apply { files, by, .. } if files == ":444" && by == "root on ha2")
+        });
+        assert_eq!(applied.count(), applications);
+        let last = outputs.last();
+        assert!(
+            matches!(last, Some(Output::Answer((), Answer::Running(digest))) if digest == "running")
+        );
+    }
+}
