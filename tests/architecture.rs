@@ -106,6 +106,15 @@ fn the_crates_that_carry_out_decisions_do_not_depend_on_the_core() {
 }
 
 #[test]
+fn the_reload_depends_on_no_crate_that_waits_or_logs() {
+    let used = dependencies("chinthe-reload", u8::MAX);
+    assert!(used.contains("chinthe-config"), "{used:?}");
+    for name in ["tokio", "mio", "tracing"] {
+        assert!(!used.contains(name), "the reload depends on `{name}`");
+    }
+}
+
+#[test]
 fn the_election_knows_no_backend() {
     for path in sources(Path::new("src/election")) {
         let text = fs::read_to_string(&path).expect("source is UTF-8 text");

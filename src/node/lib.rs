@@ -28,7 +28,7 @@
 //! | `services` | the proxy's listeners, the forwarder, path checks, draining |
 //! | `observe` | the log lines, counters and snapshots of the control loop; the timeline |
 //! | `clients` | the questions about clients to all nodes, and their answers |
-//! | `background` | the thread for admin server, signals and reloads; the inbox of the control loop |
+//! | `background` | the thread for admin server, signals and the task of `reload`; the inbox of the control loop |
 //! | `driver` | the control loop |
 //! | `start` | the process from its start to its end |
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
 use crate::background::inbox::{DriverNotification, InboxSender};
-use crate::background::{ReloadRequest, ReloadRequestSender};
 use crate::clients::ClusterClients;
 use crate::cluster::roster::scrape_targets;
 use crate::observe::observer::StatusObserver;
+use crate::reload::{LoopRequest, ReloadRequest, ReloadRequestSender};
 use crate::upgrade::Requester;
 use chinthe_config::{Access, ErrorReport};
 use chinthe_core::OverrideTarget;
@@ -196,19 +196,8 @@ impl Daemon for AdminDaemon {
             by: operator,
             answer: Some(answer),
         };
-        self.reload_requests.send(match scope {
-            ReloadScope::Node { force } => ReloadRequest::Node { requester, force },
-            ReloadScope::Cluster {
-                without,
-                force,
-                is_tried,
-            } => ReloadRequest::Cluster {
-                requester,
-                without,
-                force,
-                is_tried,
-            },
-        });
+        self.reload_requests
+            .send(ReloadRequest::Reload(scope, requester));
         let clients = self.clients.clone();
         spawn(async move {
             let mut result = result.await.ok()?;
@@ -227,7 +216,9 @@ impl Daemon for AdminDaemon {
     }
 
     fn baseline(&self) -> oneshot::Receiver<String> {
-        let baseline = self.driver.send_request(DriverNotification::Baseline);
+        let baseline = self
+            .driver
+            .send_request(|answer| DriverNotification::Reload(LoopRequest::Baseline(answer)));
         spawn(async { serde_json::to_string(&baseline.await.ok()?).ok() })
     }
 
@@ -241,10 +232,7 @@ impl Daemon for AdminDaemon {
                 answer: Some(answer),
             };
             reload_requests.send(if if_new && !launcher.has_new_binary_installed() {
-                ReloadRequest::Node {
-                    requester,
-                    force: false,
-                }
+                ReloadRequest::Reload(ReloadScope::Node { force: false }, requester)
             } else {
                 ReloadRequest::Upgrade(requester)
             });

@@ -12,16 +12,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
-use crate::background::preparation::{PreparedReload, RunningNodeReply};
 use crate::cluster::link::LinkReport;
-use crate::cluster::reload_messages::ClusterReloadView;
-use crate::upgrade::{NewDaemonReason, Requester};
+use crate::reload::LoopRequest;
 use chinthe_config::ErrorReport;
 use chinthe_core::{BackendId, VipId};
 use chinthe_health::HealthReport;
 use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
-use chinthe_reload::Baseline;
 use chinthe_report::admin::{AdoptRequest, AdoptResult, OverrideRequest, OverrideResult};
 
 /// How many notifications fit into the inbox of the control loop, which handles this many within a
@@ -59,34 +56,10 @@ pub(crate) enum DriverNotification {
         /// The tracing span of the admin request.
         span: tracing::Span,
     },
-    /// The background thread is about to check new configuration files for a reload, and asks for
-    /// the state of the running node.
-    BeginReload {
-        /// Whether SIGHUP has caused the reload. While a new daemon is starting, the control loop
-        /// postpones such a reload and drops `answer`.
-        is_signal: bool,
-        answer: oneshot::Sender<RunningNodeReply>,
-    },
-    /// Asks for what this node has and serves at the moment. `chinthe doctor` and `chinthe apply`
-    /// compare a new configuration file with that, in their own process.
-    Baseline(oneshot::Sender<Baseline>),
-    StartNewDaemon(NewDaemonReason),
-    /// The result of reading and checking the configuration files for a reload. The control loop
-    /// applies the new configuration, or reports the error.
-    Reload(Result<Box<PreparedReload>, ErrorReport>, Requester),
+    Reload(LoopRequest),
     /// Key-value pairs that this node publishes to the other nodes by gossip, for example its
-    /// problems, its connections, or a step of `reload --cluster`.
+    /// problems or its connections.
     Publish(Vec<(String, String)>),
-    /// The first error in the configuration files on disk, for the status. `None` if the files are
-    /// valid again.
-    InvalidFiles(Option<String>),
-    /// Makes this node also accept messages that are encrypted with these cluster secrets. In
-    /// `reload --cluster` the other nodes apply the new secrets first, and use them for their
-    /// answers.
-    AcceptSecrets(Vec<chinthe_config::Secret>),
-    /// Asks for the other nodes of the cluster and their latest answers to the requests of
-    /// `reload --cluster`.
-    ViewCluster(oneshot::Sender<ClusterReloadView>),
     /// An operator removes a dead node from the list of the nodes that the cluster expects
     /// (`chinthe forget`).
     Forget {

@@ -5,12 +5,7 @@
 //! The driver never waits for this thread.
 
 pub(super) mod admin_daemon;
-mod advice;
-pub(super) mod cluster_reload;
-mod exchange;
 pub(super) mod inbox;
-pub(super) mod preparation;
-pub(super) mod reload;
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,21 +15,17 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::background::cluster_reload::ClusterReload;
 use crate::background::inbox::{DriverNotification, InboxSender};
-use crate::background::reload::{ConfigReloader, HealthCheckTrialMode};
-use crate::cluster::reload_messages::ReloadRequestsByNode;
 use crate::observe::observer::StatusObserver;
+use crate::reload::{ReloadRequest, ReloadRequestSender, ReloadTask};
 use crate::upgrade::Requester;
 use chinthe_config::{Config, Endpoint};
-use chinthe_privileged::launcher::files::FilesDigest;
-use chinthe_privileged::launcher::{Launcher, Signals};
-use chinthe_report::admin;
+use chinthe_privileged::launcher::Signals;
+use chinthe_report::admin::{self, ReloadScope};
 use chinthe_report::status::Summary;
 
 /// How often the host names in `cluster.seeds` are resolved again, because their addresses can
@@ -44,9 +35,6 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 /// name server may start later than this node.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ADDRESSES_PER_SEED: usize = 16;
-/// The capacity of the queue of reload requests for the background thread. Further requests are
-/// refused.
-const MAX_RELOAD_REQUESTS: usize = 8;
 
 /// The handle of the background thread. Dropping it stops the thread.
 pub(super) struct BackgroundThread {
@@ -54,47 +42,8 @@ pub(super) struct BackgroundThread {
     thread: Option<JoinHandle<()>>,
 }
 
-/// The sending end of the queue of requests to reload the configuration. The background thread
-/// handles them.
-#[derive(Clone)]
-pub(super) struct ReloadRequestSender(Sender<ReloadRequest>);
-
-pub(super) enum ReloadRequest {
-    Node {
-        requester: Requester,
-        force: bool,
-    },
-    /// A new daemon is to read the configuration, so the file needs the same trial as for a reload.
-    Upgrade(Requester),
-    Cluster {
-        requester: Requester,
-        without: Vec<String>,
-        force: bool,
-        is_tried: bool,
-    },
-    /// `chinthe apply` has refused the configuration file on disk with this error. The node only
-    /// reports that in its status, and reloads nothing.
-    Refused(String),
-}
-
-pub(super) fn reload_request_channel() -> (ReloadRequestSender, Receiver<ReloadRequest>) {
-    let (sender, requests) = channel(MAX_RELOAD_REQUESTS);
-    (ReloadRequestSender(sender), requests)
-}
-
-impl ReloadRequestSender {
-    /// Queues a reload request. Never blocks: if the queue is full, the request is dropped together
-    /// with its reply channel.
-    pub(super) fn send(&self, request: ReloadRequest) {
-        let _ = self.0.try_send(request);
-    }
-}
-
 /// The inputs of the tasks that the background thread runs.
 pub(super) struct BackgroundTaskInputs {
-    /// After a crash, the digest of the last working configuration files, with which the launcher
-    /// has restarted this daemon.
-    pub(super) restored: Option<FilesDigest>,
     pub(super) admin: admin::Listeners,
     pub(super) sources: admin::Sources,
     pub(super) run_link: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -103,10 +52,10 @@ pub(super) struct BackgroundTaskInputs {
     /// Receives each new summary of the status, for the status line of systemd.
     pub(super) summaries: watch::Sender<Summary>,
     pub(super) seed_names: watch::Receiver<Vec<SeedName>>,
-    pub(super) reload_requests: (ReloadRequestSender, Receiver<ReloadRequest>),
-    pub(super) cluster_requests: watch::Receiver<ReloadRequestsByNode>,
+    /// For the signals.
+    pub(super) reload_requests: ReloadRequestSender,
+    pub(super) reloads: ReloadTask,
     pub(super) inbox: InboxSender,
-    pub(super) launcher: Arc<Launcher>,
 }
 
 impl BackgroundThread {
@@ -126,9 +75,6 @@ impl BackgroundThread {
             .spawn(move || {
                 runtime.block_on(async move {
                     let inbox = &tasks.inbox;
-                    let (request_reload, reload_requests) = tasks.reload_requests;
-                    let reloads = ConfigReloader::new(tasks.launcher, inbox.clone());
-                    let cluster_reload = ClusterReload::new(&reloads);
                     let all = async {
                         tokio::join!(
                             tasks.run_link,
@@ -139,14 +85,8 @@ impl BackgroundThread {
                                 .run_problem_reporting(tasks.summaries, |values| inbox
                                     .send(DriverNotification::Publish(values))),
                             resolve_seeds(tasks.seed_names, inbox),
-                            handle_reload_requests(
-                                reload_requests,
-                                tasks.restored,
-                                &reloads,
-                                &cluster_reload
-                            ),
-                            cluster_reload.answer_requests(tasks.cluster_requests),
-                            handle_signals(signals, &request_reload, inbox),
+                            tasks.reloads.run(),
+                            handle_signals(signals, &tasks.reload_requests, inbox),
                         )
                     };
                     tokio::select! {
@@ -179,53 +119,6 @@ impl Drop for BackgroundThread {
 async fn serve_admin(listeners: admin::Listeners, sources: admin::Sources) {
     let Err(error) = admin::serve(listeners, sources).await;
     tracing::error!(%error, "the admin server has ended");
-}
-
-/// Handles reload requests one after the other, so that the last request reads the latest file.
-async fn handle_reload_requests(
-    mut requests: Receiver<ReloadRequest>,
-    restored: Option<FilesDigest>,
-    reloads: &ConfigReloader,
-    cluster_reload: &ClusterReload<'_>,
-) {
-    if let Some(restored) = restored {
-        reloads.report_unapplied_files(restored).await;
-    }
-    while let Some(request) = requests.recv().await {
-        match request {
-            ReloadRequest::Refused(error) => cluster_reload.record_config_refusal(&error).await,
-            ReloadRequest::Cluster {
-                requester,
-                without,
-                force,
-                is_tried,
-            } => {
-                // Skip a cluster reload whose client has disconnected, because no operator would see
-                // the result.
-                if let Some(answer) = requester.answer.filter(|answer| !answer.is_closed()) {
-                    let _ = answer.send(
-                        cluster_reload
-                            .reload_all_nodes(requester.by, &without, force, is_tried)
-                            .await,
-                    );
-                }
-            }
-            ReloadRequest::Upgrade(requester) => {
-                cluster_reload.discard_checked_files();
-                reloads.check_files_and_upgrade(requester).await;
-            }
-            ReloadRequest::Node { requester, force } => {
-                cluster_reload.discard_checked_files();
-                reloads
-                    .check_and_submit_files(
-                        reloads.read_files().await,
-                        HealthCheckTrialMode::Run { force },
-                        requester,
-                    )
-                    .await;
-            }
-        }
-    }
 }
 
 /// The host name and the port of a seed: an entry of `cluster.seeds`, by which this node finds
@@ -286,10 +179,10 @@ async fn handle_signals(
     };
     loop {
         match signals.next().await {
-            Signal::HUP => reload_requests.send(ReloadRequest::Node {
-                requester: by("SIGHUP"),
-                force: false,
-            }),
+            Signal::HUP => {
+                let scope = ReloadScope::Node { force: false };
+                reload_requests.send(ReloadRequest::Reload(scope, by("SIGHUP")));
+            }
             Signal::USR2 => reload_requests.send(ReloadRequest::Upgrade(by("SIGUSR2"))),
             _ => inbox.send(DriverNotification::Terminate),
         }

@@ -34,11 +34,10 @@ mod reload;
 mod sockets;
 pub(crate) mod upgrade;
 
-use std::io;
-use std::iter;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{io, iter};
 
 use self::confirmations::PendingCommands;
 use self::health::HealthThread;
@@ -59,7 +58,7 @@ use crate::services::decisions::Decisions;
 use crate::setup::Node;
 use crate::storage::Storage;
 use crate::upgrade::{AdminListeners, IncomingConnections, ReplacedDaemon, UpgradeAttempt};
-use chinthe_config::{Failure, Secret};
+use chinthe_config::Failure;
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
 use chinthe_core::round::{ControlLoopRound, RoundStep};
 use chinthe_core::supervisor::SupervisorAction;
@@ -555,28 +554,7 @@ impl Driver {
                 self.handle_inputs(inputs);
             }
 
-            DriverNotification::BeginReload { is_signal, answer } => {
-                self.begin_reload(is_signal, answer);
-            }
-            DriverNotification::Baseline(answer) => {
-                _ = answer.send(self.baseline_for_config_trial());
-            }
-            DriverNotification::ViewCluster(answer) => {
-                _ = answer.send(cluster_reload_view(
-                    network.view.directory(),
-                    core.roster(),
-                    node,
-                ));
-            }
-            DriverNotification::InvalidFiles(error) => report.incidents.file_error = error,
-            DriverNotification::AcceptSecrets(secrets) => self
-                .guard
-                .keyring
-                .accept(secrets.iter().map(Secret::as_bytes)),
-            DriverNotification::Reload(checked, requester) => {
-                self.finish_reload(checked, requester);
-            }
-            DriverNotification::StartNewDaemon(reason) => upgrade::start_new_daemon(self, reason),
+            DriverNotification::Reload(request) => self.handle_reload_request(request),
             DriverNotification::Terminate => self.begin_stop(None),
         }
     }

@@ -3,26 +3,42 @@
 use tokio::sync::oneshot;
 
 use super::{Driver, upgrade};
-use crate::background::preparation::{PreparedReload, ReloadMethod, RunningNode, RunningNodeReply};
-use crate::reload::{observe_baseline, running_voters};
+use crate::reload::{
+    LoopRequest, PreparedReload, ReloadMethod, RunningNode, RunningNodeReply, cluster_view,
+    observe_baseline, running_voters,
+};
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, OpenedListeners};
 use crate::setup::settings::core_settings;
 use crate::setup::validation::{ValidatedConfig, running_node_facts};
-use crate::upgrade::{FileVerdict, NewDaemonReason, Requester};
-use chinthe_config::{self as config, ErrorReport, Failure};
+use crate::upgrade::{NewDaemonReason, Requester};
+use chinthe_config::{self as config, ErrorReport, Failure, Secret};
 use chinthe_core::{Input, NodeInput};
 use chinthe_privileged::clock;
-use chinthe_reload::{Baseline, RunningVoters};
+use chinthe_reload::{Baseline, FileVerdict, RunningVoters};
 use chinthe_report::admin::{ReloadResult, Reloaded};
 
 impl Driver {
+    /// An answer fails only if the thread or the admin client that waits for it is gone.
+    pub(super) fn handle_reload_request(&mut self, request: LoopRequest) {
+        match request {
+            LoopRequest::Begin { is_signal, answer } => self.begin_reload(is_signal, answer),
+            LoopRequest::Baseline(answer) => _ = answer.send(self.baseline_for_config_trial()),
+            LoopRequest::View(answer) => {
+                _ = answer.send(cluster_view(self.core.roster(), &self.node));
+            }
+            LoopRequest::AcceptSecrets(secrets) => {
+                let secrets = secrets.iter().map(Secret::as_bytes);
+                self.guard.keyring.accept(secrets);
+            }
+            LoopRequest::ShowFileError(error) => self.report.incidents.file_error = error,
+            LoopRequest::StartNewDaemon(reason) => upgrade::start_new_daemon(self, reason),
+            LoopRequest::Finish(checked, requester) => self.finish_reload(checked, requester),
+        }
+    }
+
     /// Tells the background thread what runs now, so that it can check new files against that.
-    pub(super) fn begin_reload(
-        &mut self,
-        is_signal: bool,
-        answer: oneshot::Sender<RunningNodeReply>,
-    ) {
+    fn begin_reload(&mut self, is_signal: bool, answer: oneshot::Sender<RunningNodeReply>) {
         if is_signal && self.postpone_reload_if_upgrading() {
             return;
         }
@@ -67,7 +83,7 @@ impl Driver {
         ))
     }
 
-    pub(super) fn baseline_for_config_trial(&mut self) -> Baseline {
+    fn baseline_for_config_trial(&mut self) -> Baseline {
         self.services.update_client_history(clock::now());
         let listeners = &self.services.listeners;
         let ports = listeners
@@ -89,7 +105,7 @@ impl Driver {
     /// Finishes a reload with the result of checking the configuration files: applies the new
     /// configuration in this daemon, starts a new daemon for it, or reports the refusal to
     /// `requester`.
-    pub(super) fn finish_reload(
+    fn finish_reload(
         &mut self,
         checked: Result<Box<PreparedReload>, ErrorReport>,
         requester: Requester,

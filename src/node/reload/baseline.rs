@@ -9,8 +9,8 @@ use chinthe_core::{
     Shortage, SuccessionOrder, Time, Verdict,
 };
 use chinthe_reload::{
-    Baseline, ClientHistory, ExpectedNode, Ports, RunningBackend, RunningNodeFacts, RunningService,
-    RunningVip, RunningVoters,
+    Baseline, ClientHistory, ClusterView, ExpectedNode, Ports, RunningBackend, RunningNodeFacts,
+    RunningService, RunningVip, RunningVoters,
 };
 use chinthe_report::status::{Peer, peer_from_config_entry};
 
@@ -119,6 +119,16 @@ pub(crate) fn observe_baseline(
         checks: checks.collect(),
         vips: vips.collect(),
         member_macs: advertised.map(|vip| vip.mac).collect(),
+    }
+}
+
+pub(crate) fn cluster_view(roster: &Roster, node: &Node) -> ClusterView {
+    ClusterView {
+        node: node.identity.name.clone(),
+        digest: node.digest.clone(),
+        cluster: node.config.cluster.name.clone(),
+        expected: expected_nodes(roster),
+        names: roster.names().map(str::to_owned).collect(),
     }
 }
 

@@ -12,14 +12,14 @@ use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_reload::FirewallEffects;
 
 /// A running process that finds the [`FirewallEffects`].
-pub(crate) struct FirewallTrial {
+pub(super) struct FirewallTrial {
     output: UnixStream,
     started_at: Instant,
 }
 
 impl FirewallTrial {
     /// Starts the process for the files that the launcher has read with this digest.
-    pub(crate) fn start(launcher: &Launcher, files: FilesDigest) -> io::Result<Self> {
+    pub(super) fn start(launcher: &Launcher, files: FilesDigest) -> io::Result<Self> {
         let (output, theirs) = UnixStream::pair()?;
         launcher.start_firewall_trial(files, theirs.as_fd())?;
         Ok(Self {
@@ -29,7 +29,7 @@ impl FirewallTrial {
     }
 
     /// Waits for the result, as long as the trial's checks may take.
-    pub(crate) fn finish(mut self) -> io::Result<FirewallEffects> {
+    pub(super) fn finish(mut self) -> io::Result<FirewallEffects> {
         // The timeout must not be zero.
         let left = TRIAL_TIME_LIMIT.saturating_sub(self.started_at.elapsed());
         self.output

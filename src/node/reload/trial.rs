@@ -100,7 +100,7 @@ pub fn measure_host(trial: Trial<'_>, baseline: &Baseline) -> Measurements {
 }
 
 /// The clients that the node with this `baseline` would lose by `removals`.
-pub(crate) fn find_clients(removals: &Removals, baseline: &Baseline) -> Clients {
+pub(super) fn find_clients(removals: &Removals, baseline: &Baseline) -> Clients {
     removals.find_clients(baseline, &read_kernel_connections(removals, baseline))
 }
 

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use self::prepare::{PreparedStart, drop_privileges_error, open_sockets_and_start_guard};
 use crate::background::admin_daemon::AdminDaemon;
 use crate::background::inbox::{DriverNotification, driver_inbox_channel};
-use crate::background::{self, BackgroundTaskInputs, BackgroundThread};
+use crate::background::{BackgroundTaskInputs, BackgroundThread};
 use crate::clients::ClusterClients;
 use crate::cluster::adoption::KeepalivedAdoption;
 use crate::cluster::clock_offsets::{ClockStepWatch, wall_clock_unix_ms};
@@ -27,6 +27,7 @@ use crate::driver::{Driver, DriverExit};
 use crate::observe::Reporter;
 use crate::observe::decision_log::DecisionLog;
 use crate::observe::observer::StatusObserver;
+use crate::reload::{ControlLoop, ReloadTask, reload_request_channel};
 use crate::services::forwarding::KernelForwarding;
 use crate::services::listeners::ProxyListeners;
 use crate::services::{Services, connection_log};
@@ -382,14 +383,24 @@ fn start_parts(
         observer: Arc::clone(&observer),
         link: link.clone(),
     };
-    let reload_requests = background::reload_request_channel();
+    let (reload_requests, requests) = reload_request_channel();
+    let inbox_of_reloads = inbox_sender.clone();
+    let reloads = ReloadTask {
+        requests,
+        link: link.clone(),
+        launcher: Arc::clone(&launcher),
+        control_loop: ControlLoop::new(move |request| {
+            inbox_of_reloads.send(DriverNotification::Reload(request));
+        }),
+        restored,
+    };
     let daemon = AdminDaemon {
         launcher: Arc::clone(&launcher),
         pause: admin.pause.subscribe(),
         observer: Arc::clone(&observer),
         clients: clients.clone(),
         driver: inbox_sender.clone(),
-        reload_requests: reload_requests.0.clone(),
+        reload_requests: reload_requests.clone(),
         tracing,
         dropped: log.dropped.clone(),
         events: report.events.log.clone(),
@@ -397,7 +408,6 @@ fn start_parts(
     let resolv_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let names = admin::HostNames::new(&[&identity.name, &ThisHost.hostname()], &resolv_conf);
     let background = BackgroundThread::start(BackgroundTaskInputs {
-        restored,
         admin: admin_listeners,
         sources: admin::Sources {
             daemon: Box::new(daemon),
@@ -411,9 +421,8 @@ fn start_parts(
         summaries,
         seed_names: network.seed_names.subscribe(),
         reload_requests,
-        cluster_requests: network.reload_requests.subscribe(),
+        reloads,
         inbox: inbox_sender,
-        launcher: Arc::clone(&launcher),
     })?;
     let driver = Driver {
         core,

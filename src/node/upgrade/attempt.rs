@@ -13,14 +13,15 @@ use socket2::{Socket, Type};
 use tokio::sync::oneshot;
 
 use super::{
-    FileVerdict, HandoverSockets, PREPARE_TIMEOUT, Predecessor, SocketPurpose, UpgradeLink,
-    UpgradeMessage, upgrade_failure,
+    HandoverSockets, PREPARE_TIMEOUT, Predecessor, SocketPurpose, UpgradeLink, UpgradeMessage,
+    upgrade_failure,
 };
 use chinthe_config::{ErrorReport, Failure, Transport};
 use chinthe_core::Time;
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::HANDOVER_FORMAT;
+use chinthe_reload::FileVerdict;
 use chinthe_report::admin::ReloadResult;
 use chinthe_report::telemetry::VERSION;
 

@@ -13,7 +13,7 @@ use chinthe_core::Time;
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::channel::{Channel, Received, poll_with_timeout};
 use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
-use chinthe_reload::RunningNodeFacts;
+use chinthe_reload::{FileVerdict, RunningNodeFacts};
 
 /// The facts about the old daemon that a new daemon needs in an upgrade before it reads the
 /// configuration.
@@ -34,20 +34,6 @@ pub(crate) struct Predecessor {
     pub(crate) sockets: usize,
     #[serde(default)]
     pub(crate) file: FileVerdict,
-}
-
-/// The old daemon's verdict on the configuration files on disk. Unless it has accepted them, the new
-/// daemon starts with the running configuration.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum FileVerdict {
-    Accepted,
-    /// The files would harm clients in this way.
-    Refused(String),
-    /// The old daemon finds this error. The new version may understand the files, so it reloads.
-    Invalid(String),
-    /// The new daemon reloads, and so gives the verdict itself.
-    #[default]
-    Untried,
 }
 
 /// A message between the old and the new daemon, during an upgrade.

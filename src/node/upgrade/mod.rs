@@ -42,7 +42,7 @@ pub(crate) use self::connections::{
     IncomingConnections, ReplacedDaemon, await_running, check_room_for_connections,
 };
 pub(crate) use self::inherited::InheritedFromOldDaemon;
-pub(crate) use self::link::{FileVerdict, Predecessor, UpgradeLink, UpgradeMessage};
+pub(crate) use self::link::{Predecessor, UpgradeLink, UpgradeMessage};
 pub(crate) use self::sockets::{HandoverSockets, SocketPurpose};
 
 /// How long a new daemon may take to become ready in an upgrade. This is shorter than the time that

@@ -64,7 +64,7 @@ pub(crate) fn run() -> Result<(), ErrorReport> {
             Request::Try { name, running_text } => reply(&applier.try_file(&name, running_text)),
             Request::Refuse(error) => reply(&applier.report_refusal(&error)),
             Request::Install => reply(&applier.install()),
-            Request::Reload { without } => reply(&applier.reload(without)),
+            Request::Reload { without, force } => reply(&applier.reload(without, force)),
             Request::Verify => reply(&Ok(applier.runs_new_file())),
             Request::Finish { is_applied } => {
                 let state = applier.finish(is_applied);
@@ -280,12 +280,12 @@ impl Applier {
         Ok(server)
     }
 
-    fn reload(&self, without: Vec<String>) -> Result<ReloadResult, ErrorReport> {
+    fn reload(&self, without: Vec<String>, force: bool) -> Result<ReloadResult, ErrorReport> {
         let server = self.server_with_token()?;
-        // `apply` has judged the trials of all nodes together.
+        // `apply` has judged the trials. The daemon only asks the nodes that are left out.
         let scope = &ReloadScope::Cluster {
             without,
-            force: true,
+            force,
             is_tried: true,
         };
         match admin::reload(&server, scope) {

@@ -244,9 +244,9 @@ impl<'a> Change<'a> {
             "{} may have reloaded; each keeps the file that its daemon uses. Repeat the command to be sure",
             self.names()
         );
-        let first = &mut self.nodes[0];
+        let (first, force) = (&mut self.nodes[0], self.options.force);
         let result: ReloadResult = first
-            .request(&Request::Reload { without })
+            .request(&Request::Reload { without, force })
             .map_err(|error| error.of_node(first.name()).with_hint(&hint))?;
         let digest = config::hex(&config::digest(&self.config));
         if result.is_err() && self.have_all_reloaded(&digest) {

@@ -45,7 +45,12 @@ pub(super) enum Request {
     Install,
     /// Reload the cluster. The reply is a `ReloadResult`; an error in its place means that the
     /// result is unknown.
-    Reload { without: Vec<String> },
+    Reload {
+        without: Vec<String>,
+        /// Also if the nodes that are left out would lose clients by the file.
+        #[serde(default)]
+        force: bool,
+    },
     /// The reply is whether the daemon runs with the new configuration.
     Verify,
     /// Keep the new file if the change `is_applied` or the daemon runs with it, and otherwise

@@ -32,6 +32,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_refused_edit_in_place_is_a_problem_and_a_cluster_can_be_renamed).long(),
     test_fn!(a_refusal_names_the_nodes_that_would_use_the_file_after_a_restart).long(),
     test_fn!(a_lost_connection_restores_the_files_and_only_an_absent_node_can_be_left_out).long(),
+    test_fn!(the_clients_of_a_running_node_count_although_it_is_left_out).long(),
 ];
 
 const NEW_FILE: &str = "/run/new.toml";
@@ -509,4 +510,16 @@ fn a_lost_connection_restores_the_files_and_only_an_absent_node_can_be_left_out(
         .arg(FILE);
     assert_has(&rotate.exit_with(&[124])?, "`ha2` (dead or unreachable)");
     Ok(())
+}
+
+fn the_clients_of_a_running_node_count_although_it_is_left_out(sandbox: Sandbox) -> Outcome {
+    let cluster = start(cluster::default_cluster(sandbox))?;
+    let lab = &cluster.lab;
+    answers(&cluster, Instant::now(), 1)?;
+    let typo = DEFAULT_CONFIG.with("service.0.listen.0", "0.0.0.0:8");
+    let output = apply(lab, &typo, &["--without", "ha1"], 1)?;
+    assert_has(&output, "on `ha1`: the file removes 192.168.56.69:80/tcp");
+    assert_files(lab.nodes(), DEFAULT_CONFIG)?;
+    apply(lab, &typo, &["--without", "ha1", "--force"], 0)?;
+    assert_files(&lab.nodes()[1..], &typo)
 }

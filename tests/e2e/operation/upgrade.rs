@@ -529,18 +529,29 @@ fn a_backup_removes_no_port_while_the_holder_has_the_previous_release(sandbox: S
     let ha2 = cluster.node("ha2")?;
     let before = digest(ha2)?;
     install(CHINTHE)?;
+    upgrade(ha2)?;
+    let assert_refused = |words: &[&str], reason: &str| {
+        let error = run(ha2, words).expect_err("ha1 can't answer");
+        let has_cause = error.contains("`ha1`") && error.contains("another version");
+        assert!(has_cause && error.contains(reason), "{error}");
+    };
     fs::write(
         ha2.config(),
         DEFAULT_CONFIG.with("service.0.listen.0", "0.0.0.0:8"),
     )?;
-    upgrade(ha2)?;
-    await_problem(
-        &cluster.lab,
-        "ha2",
-        "reload_refused",
-        &["removes an address or a port"],
-    )?;
+    let removal = "removes an address, a port or a server name";
+    assert_refused(&["reload"], removal);
+    await_problem(&cluster.lab, "ha2", "reload_refused", &[removal])?;
+    assert_refused(&["reload", "--cluster", "--without", "ha1"], removal);
+    assert_refused(&["reload", "--cluster", "--force"], "no node has reloaded");
     assert_eq!(digest(ha2)?, before);
+    run(ha2, &["reload", "--force"])?;
+    assert_ne!(digest(ha2)?, before);
+
+    // A file that only adds a port needs no answer.
+    let with_both = DEFAULT_CONFIG.with_item("service.0.listen.1", "0.0.0.0:8");
+    fs::write(ha2.config(), with_both)?;
+    run(ha2, &["reload"])?;
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use super::{UpgradeState, send_sighup_to_self};
 use crate::driver::Driver;
 use crate::setup::validation::running_node_facts;
 use crate::upgrade::{
-    FileVerdict, NewDaemon, NewDaemonReason, Predecessor, ReplacedDaemon, Requester, SocketPurpose,
+    NewDaemon, NewDaemonReason, Predecessor, ReplacedDaemon, Requester, SocketPurpose,
     UpgradeAttempt, await_running, upgrade_failure,
 };
 use chinthe_config::{ErrorReport, Failure};
@@ -15,7 +15,7 @@ use chinthe_core::{Input, NodeInput, Time};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Role;
 use chinthe_proxy::Forwarded;
-use chinthe_reload::Ports;
+use chinthe_reload::{FileVerdict, Ports};
 use chinthe_report::admin::Reloaded;
 use chinthe_report::telemetry::VERSION;
 use chinthe_wire::message;

@@ -8,7 +8,7 @@ use super::{UpgradeState, send_sighup_to_self};
 use crate::driver::Driver;
 use crate::setup::listeners::OpenedListeners;
 use crate::upgrade::{
-    FileVerdict, HandoverSockets, IncomingConnections, PREPARE_TIMEOUT, UpgradeLink, UpgradeMessage,
+    HandoverSockets, IncomingConnections, PREPARE_TIMEOUT, UpgradeLink, UpgradeMessage,
 };
 use chinthe_config::{Failure, Transport};
 use chinthe_core::Time;
@@ -16,6 +16,7 @@ use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Role;
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_proxy::HANDOVER_FORMAT;
+use chinthe_reload::FileVerdict;
 use chinthe_report::telemetry::{Event, VERSION};
 use chinthe_wire::message;
 

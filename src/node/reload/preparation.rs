@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::reload::{FirewallTrial, run_trial};
+use super::firewall::FirewallTrial;
+use super::trial::run_trial;
 use crate::setup::Node;
 use crate::setup::listeners::{self, Listener, OpenedListeners};
 use crate::setup::validation::{NodeStateAtValidation, ValidatedConfig, validate_config_files};
@@ -61,6 +62,13 @@ impl RunningNode {
         )?)
     }
 
+    pub(super) fn trial_of<'a>(&'a self, valid: &'a ValidatedConfig) -> Trial<'a> {
+        Trial {
+            config: &valid.node.config,
+            running: Some(&self.node.config),
+        }
+    }
+
     /// Runs the trial of the new configuration `valid`, and returns what it predicts for this
     /// node's services and VIPs.
     pub(super) fn forecast_reload(
@@ -68,11 +76,7 @@ impl RunningNode {
         valid: &ValidatedConfig,
         launcher: &Launcher,
     ) -> Result<Forecast, Failure> {
-        let (config, running) = (&valid.node.config, &self.node.config);
-        let trial = Trial {
-            config,
-            running: Some(running),
-        };
+        let (config, trial) = (&valid.node.config, self.trial_of(valid));
         let firewall =
             (trial.concerns_firewall()).then(|| FirewallTrial::start(launcher, valid.files));
         let mut forecast = run_trial(trial, &self.baseline)?;
