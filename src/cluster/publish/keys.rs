@@ -11,7 +11,7 @@ use chinthe_core::{CheckId, NodeRecord, OverrideStamp};
 macro_rules! keys {
     ($($(#[$doc:meta])* $constant:ident: $kind:ty = $name:literal;)*) => {
         $($(#[$doc])* pub const $constant: $kind = <$kind>::new($name);)*
-        const NAMES: &[&str] = &[$($name,)* "rl", "out", "rl/"];
+        const NAMES: &[&str] = &[$($name),*];
     };
 }
 

@@ -55,7 +55,6 @@ enum Request {
 /// Another node's question.
 pub(crate) struct Question {
     /// The name of that node.
-    #[allow(dead_code, reason = "only a reload reads it")]
     pub(crate) from: String,
     id: QuestionId,
     body: Vec<u8>,

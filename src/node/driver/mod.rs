@@ -48,7 +48,6 @@ use crate::cluster::adoption::KeepalivedAdoption;
 use crate::cluster::clock_offsets::{ClockStepWatch, wall_clock_unix_ms};
 use crate::cluster::connections;
 use crate::cluster::problems;
-use crate::cluster::state::cluster_reload_view;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::observe::Reporter;
 use crate::observe::decision_log::{DecisionLog, Names};

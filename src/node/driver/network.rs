@@ -14,9 +14,7 @@ use crate::background::{SeedName, seed_host_names};
 use crate::cluster::clock_offsets::{stamp_with_wall_clock, wall_clock_unix_ms};
 use crate::cluster::link::{LinkControl, LinkReport};
 use crate::cluster::problems::parse_problems;
-use crate::cluster::reload_messages::ReloadRequestsByNode;
 use crate::cluster::roster::own_admin_address;
-use crate::cluster::state::reload_requests;
 use crate::observe::Reporter;
 use crate::services::forwarding::KernelForwarding;
 use crate::setup::Node;
@@ -58,8 +56,6 @@ pub(crate) struct ClusterNetwork {
     has_other_values: bool,
     /// Passes the host names in `cluster.seeds` to the background thread, which resolves them.
     pub(crate) seed_names: watch::Sender<Vec<SeedName>>,
-    /// Passes other nodes' reload requests to the background thread, which answers them.
-    pub(crate) reload_requests: watch::Sender<ReloadRequestsByNode>,
     own_address: OwnAddress,
     /// The core's revision (a counter of its changes) and the cluster's start time when this node
     /// last published its gossip values. `None` forces the next publication, after a change that
@@ -106,7 +102,6 @@ impl ClusterNetwork {
             others: MemberValues::default(),
             has_other_values: false,
             seed_names: watch::Sender::new(seed_host_names(&node.config)),
-            reload_requests: watch::Sender::default(),
             own_address: OwnAddress::new(is_name_chosen),
             published_revision: None,
             may_publish_at: Time::ZERO,
@@ -372,8 +367,6 @@ impl ClusterNetwork {
     ) -> Result<(), Failure> {
         match news {
             gossip::Report::Directory(directory) => {
-                self.reload_requests
-                    .send_replace(reload_requests(&directory, node));
                 self.view.set_directory(directory);
                 self.has_other_values = true;
             }

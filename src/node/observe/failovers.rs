@@ -37,7 +37,6 @@ const AFTER_TAKEOVER: Duration = Duration::from_secs(5);
 pub(crate) struct FailoverReporter {
     cluster: String,
     /// When the cluster started, in milliseconds since the epoch. It is a part of each trace id.
-    /// See [`ClusterState::started`](crate::cluster::state::ClusterState::started).
     pub(crate) cluster_started: u64,
     node: Identity,
     vips: BTreeMap<VipId, VipHistory>,

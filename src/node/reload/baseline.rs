@@ -134,7 +134,7 @@ pub(crate) fn cluster_view(roster: &Roster, node: &Node) -> ClusterView {
 
 /// The other nodes that belong to the cluster and have to get a cluster-wide change of the
 /// configuration, by name. Includes configured nodes that have never been seen.
-pub(crate) fn expected_nodes(roster: &Roster) -> BTreeMap<String, ExpectedNode> {
+fn expected_nodes(roster: &Roster) -> BTreeMap<String, ExpectedNode> {
     let heard = roster.nodes_expected_to_run().map(|record| {
         let node = ExpectedNode {
             host: record.address.to_string(),

@@ -21,7 +21,7 @@ mod trial;
 mod worker;
 
 pub use self::addresses::{AddressUse, probe_address, probe_discard_port};
-pub(crate) use self::baseline::{cluster_view, expected_nodes, observe_baseline, running_voters};
+pub(crate) use self::baseline::{cluster_view, observe_baseline, running_voters};
 pub(crate) use self::preparation::{PreparedReload, ReloadMethod, RunningNode, RunningNodeReply};
 pub(crate) use self::requests::{
     ControlLoop, LoopRequest, ReloadRequest, ReloadRequestSender, reload_request_channel,

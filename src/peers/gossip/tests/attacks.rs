@@ -119,7 +119,7 @@ async fn wait_until_gossip_has_restarted(peers: &[Peer]) {
     peers[0].publish("cfg", "after");
     wait_until("the others get old and new values", || {
         peers[1].value("node1", "cfg") == Some("after".into())
-            && peers[1].value("node1", "rl") == Some("1".into())
+            && peers[1].value("node1", "orph") == Some("1".into())
     })
     .await;
     wait_until_all_are_live(peers).await;
@@ -233,14 +233,14 @@ async fn a_node_s_own_values_can_t_be_replaced_by_others() {
     let (_network, peers, mut attacker) = start_with_insider().await;
     let victim = id(&peers[0], &peers[1], 1);
     attacker.seal_and_send(
-        &forge::ack(&victim, &[("rl", "254", 500)], None),
+        &forge::ack(&victim, &[("orph", "254", 500)], None),
         address(1),
     );
     sleep(Duration::from_secs(2)).await;
-    assert_eq!(peers[1].value("node1", "rl"), Some("1".into()));
+    assert_eq!(peers[1].value("node1", "orph"), Some("1".into()));
     assert!(!peers[0].has_died());
     attacker.seal_and_send(
-        &forge::ack(&victim, &[("rl", "254", u64::MAX)], None),
+        &forge::ack(&victim, &[("orph", "254", u64::MAX)], None),
         address(1),
     );
     wait_until_gossip_has_restarted(&peers).await;

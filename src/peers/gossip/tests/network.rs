@@ -205,7 +205,7 @@ pub(super) fn settings(number: u8) -> Identity {
     }
 }
 
-/// Starts a node whose roster has the addresses 1 to 9. It publishes its number as `rl`.
+/// Starts a node whose roster has the addresses 1 to 9. It publishes its number as `orph`.
 pub(super) fn start(network: &Arc<Network>, number: u8) -> Peer {
     start_with(network, number, |_settings, _clock| ())
 }
@@ -244,7 +244,7 @@ pub(super) fn start_with(
     });
     let (gossip, supervisor) = assemble(settings, send, reporter, Box::new(move || clock));
     gossip.set_peers((1..=9).map(address));
-    gossip.publish([("rl".into(), number.to_string())]);
+    gossip.publish([("orph".into(), number.to_string())]);
     lock(&network.0)
         .inboxes
         .insert(address(number), gossip.inbox.clone());
