@@ -23,12 +23,12 @@
 //! | `upgrade` | the exchange between an old and a new daemon |
 //! | `guard_supervisor` | the connection to the guard |
 //! | `cluster` | the values in gossip, the scrape targets, the migration from keepalived |
-//! | [`trial`] | the trial of a file for reload, `apply` and `doctor` |
+//! | [`reload`] | the input and output of a reload, and the trial of a file for `apply` and `doctor` |
 //! | `storage` | the state directory |
 //! | `services` | the proxy's listeners, the forwarder, path checks, draining |
 //! | `observe` | the log lines, counters and snapshots of the control loop; the timeline |
 //! | `clients` | the questions about clients to all nodes, and their answers |
-//! | `background` | the thread for admin server, signals and reloads; the inbox of the control loop |
+//! | `background` | the thread for admin server, signals and the task of `reload`; the inbox of the control loop |
 //! | `driver` | the control loop |
 //! | `start` | the process from its start to its end |
 
@@ -40,7 +40,7 @@ mod guard_supervisor;
 
 mod cluster;
 
-pub mod trial;
+pub mod reload;
 
 mod storage;
 

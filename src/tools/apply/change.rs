@@ -8,11 +8,9 @@ use super::interruption::{check_interruption, is_interrupted};
 use super::login::Login;
 use super::messages::{Daemon, FileState, Opening, Request, Tried};
 use super::nodes::{Node, Search, join};
-use crate::output::print;
-use crate::output::print_error;
-use crate::output::warning_text;
+use crate::output::{print, print_error, warning_text};
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
-use chinthe_node::trial::judge_forecasts;
+use chinthe_reload::judge_forecasts;
 use chinthe_report::admin::{ReloadResult, Reloaded};
 
 /// A valid file, and the nodes that are to get it.
@@ -246,9 +244,9 @@ impl<'a> Change<'a> {
             "{} may have reloaded; each keeps the file that its daemon uses. Repeat the command to be sure",
             self.names()
         );
-        let first = &mut self.nodes[0];
+        let (first, force) = (&mut self.nodes[0], self.options.force);
         let result: ReloadResult = first
-            .request(&Request::Reload { without })
+            .request(&Request::Reload { without, force })
             .map_err(|error| error.of_node(first.name()).with_hint(&hint))?;
         let digest = config::hex(&config::digest(&self.config));
         if result.is_err() && self.have_all_reloaded(&digest) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use chinthe_node::trial::{ExpectedNode, ReloadForecast};
+use chinthe_reload::{ExpectedNode, Forecast};
 
 /// The version of these messages. An applier of another version refuses to start.
 pub(crate) const PROTOCOL: &str = "2";
@@ -45,7 +45,12 @@ pub(super) enum Request {
     Install,
     /// Reload the cluster. The reply is a `ReloadResult`; an error in its place means that the
     /// result is unknown.
-    Reload { without: Vec<String> },
+    Reload {
+        without: Vec<String>,
+        /// Also if the nodes that are left out would lose clients by the file.
+        #[serde(default)]
+        force: bool,
+    },
     /// The reply is whether the daemon runs with the new configuration.
     Verify,
     /// Keep the new file if the change `is_applied` or the daemon runs with it, and otherwise
@@ -85,7 +90,7 @@ pub(super) struct Tried {
     pub(super) changes: Option<Vec<String>>,
     /// What `doctor` prints about the firewall, for the new ports and backends.
     pub(super) findings: Vec<String>,
-    pub(super) forecast: ReloadForecast,
+    pub(super) forecast: Forecast,
 }
 
 /// The file that a node has in the end.

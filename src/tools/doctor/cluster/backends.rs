@@ -6,9 +6,10 @@ use std::time::Duration;
 use super::names::resolve;
 use crate::tools::doctor::{Case, Finding, Level, Topic, as_daemon};
 use chinthe_config::{self as config, Backend, Check, Endpoint, HealthCheckKind, Service};
-use chinthe_core::{CheckFailure, CommandFailure};
-use chinthe_health::{self as health, trial::Results};
-use chinthe_node::trial::{self, ConfigTrial};
+use chinthe_core::{CheckFailure, CommandFailure, TrialResults};
+use chinthe_health::{self as health};
+use chinthe_node::reload::{measure_host, run_checks};
+use chinthe_reload::{Measurements, Trial, judge_forecasts};
 use chinthe_report::status::{HIDDEN_PROCESS_HINT, TLS_REFUSED_HINT};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -19,11 +20,11 @@ pub(in crate::tools::doctor) fn check(case: &Case) -> Vec<Finding> {
     if let Err(failure) = health::read_tls_files(&mut config, config::files::open) {
         return vec![failure.into()];
     }
-    let trial = ConfigTrial {
+    let trial = Trial {
         config: &config,
         running: None,
     };
-    let results = match as_daemon(&case.file, &config, || trial.run_checks()) {
+    let results = match as_daemon(&case.file, &config, || run_checks(trial)) {
         Ok(results) => results,
         Err(failure) => return vec![Finding::skipped(failure, "correct the other errors first")],
     };
@@ -41,16 +42,16 @@ pub(in crate::tools::doctor) fn check(case: &Case) -> Vec<Finding> {
     if let Some(baseline) = &case.baseline
         && !baseline.is_running_config(&config)
         && findings.iter().all(|finding| finding.level != Level::Error)
-        && let Err(refused) = trial::judge_forecasts(
-            &[(
-                &baseline.node,
-                &trial.forecast_from_results(baseline, &results),
-            )],
-            false,
-        )
     {
-        let hint = "`chinthe reload` would refuse this file; `chinthe apply --dry-run FILE` tries it on all nodes";
-        findings.push(Finding::error(refused.first_message(), hint));
+        let measured = Measurements {
+            checks: results,
+            ..measure_host(trial, baseline)
+        };
+        let forecast = trial.forecast(baseline, &measured);
+        if let Err(refused) = judge_forecasts(&[(&baseline.node, &forecast)], false) {
+            let hint = "`chinthe reload` would refuse this file; `chinthe apply --dry-run FILE` tries it on all nodes";
+            findings.push(Finding::error(refused.first_message(), hint));
+        }
     }
     findings
 }
@@ -71,7 +72,7 @@ pub(in crate::tools::doctor) fn addresses(backend: &Backend) -> Result<Vec<Socke
     })
 }
 
-fn judge_check(case: &Case, check: &Check, results: &Results) -> Finding {
+fn judge_check(case: &Case, check: &Check, results: &TrialResults) -> Finding {
     let name = &check.name;
     let failure = match results.checks.get(&check.id).and_then(Option::as_ref) {
         None => return Finding::note(format!("check `{name}` has no result yet"), NO_RESULT_HINT),
@@ -96,7 +97,7 @@ fn judge_check(case: &Case, check: &Check, results: &Results) -> Finding {
 }
 
 /// One line for a service whose backends all pass, else one for each that doesn't.
-fn judge(service: &Service, results: &Results) -> Vec<Finding> {
+fn judge(service: &Service, results: &TrialResults) -> Vec<Finding> {
     let name = &service.name;
     let count = service.backends.len();
     if count == 0 {
@@ -173,7 +174,7 @@ mod tests {
         let levels = |outcomes: &[bool]| -> Vec<Level> {
             let mut service = config.services[0].clone();
             service.backends.truncate(outcomes.len());
-            let mut results = Results::default();
+            let mut results = TrialResults::default();
             for (backend, passes) in service.backends.iter().zip(outcomes) {
                 results.backends.insert(
                     backend.id,
