@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use strum::VariantArray;
 
-use super::families::Families;
-use super::series::lock;
+use super::families::{Families, Value as _};
+use super::lock;
+use super::table::Table;
 use chinthe_config::{self as config, HealthCheckKind, Protocol};
 use chinthe_core::{FailureKind, Verdict};
 use chinthe_proxy as proxy;
@@ -102,52 +103,54 @@ impl HealthCounters {
         counts.downtime = counts.downtime();
         counts.down_since = is_down.then(Instant::now);
     }
-
-    pub(super) fn add_to(&self, families: &mut Families<'_>) {
-        let name = [("service", &*self.service), ("backend", &*self.backend)];
-        let counts = *self.counts();
-        families.with_labels(&name, |families| add_counts(families, &counts));
-    }
 }
 
-fn add_counts(families: &mut Families<'_>, counts: &Counts) {
-    for (to, count) in Verdict::VARIANTS.iter().zip(counts.transitions) {
-        families.add(
+pub(super) fn add<'a>(
+    families: &mut Families<'_>,
+    backends: impl Iterator<Item = &'a HealthCounters>,
+) {
+    let rows = backends.map(|one| ([&*one.service, &*one.backend], *one.counts()));
+    let mut table = Table::new(families, ["service", "backend"], rows);
+
+    for &to in Verdict::VARIANTS {
+        table.add(
             "chinthe_backend_transitions_total",
             &[("to", to.as_str())],
-            count,
+            |counts| counts.transitions[to as usize],
             "Changes of this node's verdict on the backend.",
         );
     }
-    families.add(
+    table.add(
         "chinthe_backend_last_transition_timestamp_seconds",
         &[],
-        counts.changed_at,
+        |counts| counts.changed_at,
         "When this node's verdict on the backend last changed, or the daemon started.",
     );
-    families.add(
+    table.add(
         "chinthe_backend_downtime_seconds_total",
         &[],
-        counts.downtime().as_secs_f64(),
+        |counts| counts.downtime().as_secs_f64(),
         "How long the backend has been down for this node, in total.",
     );
-    let failures = counts.failures.named().enumerate();
-    let failures = failures.filter(|(kind, (_, count))| counts.can_occur[*kind] || *count > 0);
-    for (result, count) in [("success", counts.successes)]
-        .into_iter()
-        .chain(failures.map(|(_, named)| named))
-    {
-        families.add(
-            "chinthe_backend_checks_total",
-            &[("result", result)],
-            count,
-            "Health checks of the backend by this node, by result.",
-        );
+    let name = "chinthe_backend_checks_total";
+    let help = "Health checks of the backend by this node, by result.";
+    table.add(
+        name,
+        &[("result", "success")],
+        |counts| counts.successes,
+        help,
+    );
+    for &kind in FailureKind::VARIANTS {
+        let failures = |counts: &Counts| {
+            let count = counts.failures[kind as usize];
+            (counts.can_occur[kind as usize] || count > 0).then(|| count.as_f64())
+        };
+        table.add_some(name, &[("result", kind.into())], &failures, help);
     }
-    families.add(
+    table.add(
         "chinthe_backend_check_duration_seconds",
         &[],
-        counts.check_duration.as_secs_f64(),
+        |counts| counts.check_duration.as_secs_f64(),
         "Duration of this node's last successful health check.",
     );
 }

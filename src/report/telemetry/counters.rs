@@ -7,12 +7,18 @@
 
 use std::collections::BTreeMap;
 
+use prometheus::core::{Collector as _, Metric as _, MetricVec, MetricVecBuilder};
+use prometheus::proto::{LabelPair, Metric, MetricFamily};
+use prometheus::{GaugeVec, HistogramOpts, HistogramVec, IntCounterVec, Opts};
 use strum::VariantArray;
 
-use super::families::Families;
-use super::series::{Counter, Gauge, Histogram, Sample, Series, SeriesSet};
+use super::families::{Families, label_pair};
 use chinthe_core::{Cause, MemberState, VipState};
 use chinthe_wire::seal::Reject;
+
+type Counter = IntCounterVec;
+type Gauge = GaugeVec;
+type Histogram = HistogramVec;
 
 /// The names of all variants of an enum.
 fn names<T: VariantArray + Copy + Into<&'static str>>() -> Vec<&'static str> {
@@ -23,8 +29,10 @@ fn names<T: VariantArray + Copy + Into<&'static str>>() -> Vec<&'static str> {
 }
 
 macro_rules! counters {
-    (@zero) => { Default::default() };
-    (@zero $bounds:expr) => { Histogram::new(&$bounds) };
+    (@options $name:literal, $help:literal) => { Opts::new($name, $help) };
+    (@options $name:literal, $help:literal, $bounds:expr) => {
+        HistogramOpts::new($name, $help).buckets($bounds.to_vec())
+    };
     ($($field:ident: $kind:ident [$($label:literal),*] $values:expr, $name:literal, $help:literal $(, $bounds:expr)?;)*) => {
         /// What the driver counts: `counters.FIELD.with([LABEL VALUES]).inc()`.
         #[derive(Debug, Clone)]
@@ -35,12 +43,10 @@ macro_rules! counters {
 
         impl Counters {
             pub(super) fn new() -> Self {
-                Self { $($field: Family {
-                    name: $name,
-                    help: $help,
-                    labels: [$($label),*],
-                    expected: $values,
-                    series: SeriesSet::new(counters!(@zero $($bounds)?)),
+                Self { $($field: {
+                    let options = counters!(@options $name, $help $(, $bounds)?);
+                    let series = $kind::new(options, &[$($label),*]).expect("names and labels are valid");
+                    Family::new(series, [$($label),*], $values)
                 },)* }
             }
 
@@ -163,54 +169,95 @@ fn transitions() -> Vec<Vec<&'static str>> {
     Cause::VARIANTS.iter().flat_map(of_cause).collect()
 }
 
-/// A metric with `LABELS` labels, whose series have values of the type `V`.
+/// A metric with `LABELS` labels. `V` is the vector of the `prometheus` crate that stores its
+/// series, each from its first use on.
 #[derive(Debug, Clone)]
 pub struct Family<V, const LABELS: usize> {
-    name: &'static str,
-    help: &'static str,
+    series: V,
     labels: [&'static str; LABELS],
     /// The combinations of label values, apart from `vip`, whose series a scrape shows as 0 before
     /// their first count.
     expected: Vec<Vec<&'static str>>,
-    series: SeriesSet<V, LABELS>,
+    /// The value with which a series begins.
+    zero: Metric,
 }
 
-impl<V: Clone, const LABELS: usize> Family<V, LABELS> {
+impl<B: MetricVecBuilder, const LABELS: usize> Family<MetricVec<B>, LABELS> {
+    fn new(
+        series: MetricVec<B>,
+        labels: [&'static str; LABELS],
+        expected: Vec<Vec<&'static str>>,
+    ) -> Self {
+        let mut zero = series.with_label_values(&labels).metric();
+        zero.take_label();
+        series.reset();
+        Self {
+            series,
+            labels,
+            expected,
+            zero,
+        }
+    }
+
     /// The series with these label values, in the order of the labels.
-    pub fn with(&self, values: [&str; LABELS]) -> Series<V> {
-        self.series.with(values)
+    pub fn with(&self, values: [&str; LABELS]) -> B::M {
+        self.series.with_label_values(&values)
     }
 
     fn is_per_vip(&self) -> bool {
         self.labels.first() == Some(&"vip")
     }
 
+    /// The label values of a collected series, in the order of the labels. The crate sorts them by
+    /// name.
+    fn values<'m>(&self, metric: &'m Metric) -> [&'m str; LABELS] {
+        self.labels.map(|name| {
+            let pair = metric.get_label().iter().find(|pair| pair.name() == name);
+            pair.map_or("", LabelPair::value)
+        })
+    }
+
     fn remove_vips(&self, vips: &[String]) {
-        if self.is_per_vip() {
-            self.series.retain(|values| !vips.contains(&values[0]));
+        if !self.is_per_vip() {
+            return;
+        }
+        let collected = self.series.collect();
+        for metric in collected.iter().flat_map(MetricFamily::get_metric) {
+            let values = self.values(metric);
+            if vips.iter().any(|vip| vip == values[0]) {
+                // The removal fails only if the series is gone already.
+                let _ = self.series.remove_label_values(&values);
+            }
         }
     }
 
-    fn add_to(&self, families: &mut Families<'_>, vips: &[String])
-    where
-        V: Sample,
-    {
+    fn add_to(&self, families: &mut Families<'_>, vips: &[String]) {
         let owners: Vec<Vec<&str>> = if self.is_per_vip() {
             vips.iter().map(|vip| vec![vip.as_str()]).collect()
         } else {
             vec![Vec::new()]
         };
-        let expected = owners
-            .iter()
-            .flat_map(|owner| self.expected.iter().map(|rest| [&owner[..], rest].concat()));
-        let counted = self.series.values();
-        let mut all: BTreeMap<_, _> = expected.map(|values| (values, &self.series.zero)).collect();
-        for (values, sample) in &counted {
-            all.insert(values.iter().map(String::as_str).collect(), sample);
-        }
-        for (values, sample) in all {
-            let labels: Vec<_> = self.labels.into_iter().zip(values).collect();
-            sample.add_to(families, self.name, &labels, self.help);
+        for mut family in self.series.collect() {
+            let counted = family.take_metric();
+            let expected = owners
+                .iter()
+                .flat_map(|owner| self.expected.iter().map(|rest| [&owner[..], rest].concat()));
+            let mut all: BTreeMap<_, _> = expected.map(|values| (values, &self.zero)).collect();
+            for metric in &counted {
+                all.insert(self.values(metric).to_vec(), metric);
+            }
+            for (values, metric) in all {
+                let mut metric = metric.clone();
+                metric.set_label(
+                    self.labels
+                        .into_iter()
+                        .zip(values)
+                        .map(label_pair)
+                        .collect(),
+                );
+                family.mut_metric().push(metric);
+            }
+            families.add_family(family);
         }
     }
 }

@@ -1,88 +1,41 @@
-//! The metric families of one scrape, in Prometheus' format 0.0.4 or in `OpenMetrics` 1.0.
-//!
-//! Each series is written as text at once. A large configuration has hundreds of thousands, and a
-//! client library of Prometheus would store each of them with its labels.
+//! The metric families of one scrape, in the data model of the `prometheus` crate.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
-use std::iter;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use prometheus::proto::{self, LabelPair, Metric, MetricFamily, MetricType};
 
-use super::exemplars::Exemplars;
+use super::encoding::Encoder;
 use chinthe_proxy::Histogram;
-
-/// The format in which metrics are written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MetricsFormat {
-    /// Prometheus' text format 0.0.4.
-    Text,
-    /// `OpenMetrics` 1.0.0, with exemplars.
-    OpenMetrics,
-}
 
 /// Names and values of a series' labels.
 pub(super) type Labels<'a> = &'a [(&'static str, &'a str)];
 
-/// The series of one scrape.
+/// The series of one scrape. Those that each backend has are added by a
+/// [`Table`](super::table::Table).
 pub(super) struct Families<'a> {
-    format: MetricsFormat,
     /// Decides by a metric family's name whether the scrape includes it.
-    is_shown: &'a dyn Fn(&str) -> bool,
-    exemplars: Exemplars,
-    list: Vec<Family>,
-    positions: BTreeMap<String, usize>,
-    /// The position of the family that got the latest series.
-    latest: usize,
-    /// See [`with_labels`](Self::with_labels). Each label ends with a comma.
-    common_labels: String,
-}
-
-struct Family {
-    name: String,
-    /// `None` if the scrape doesn't include the family.
-    text: Option<String>,
-    /// The position of the family that got a series after this one. All backends add theirs in the
-    /// same order, so this saves nearly each search.
-    next: usize,
+    pub(super) is_shown: &'a dyn Fn(&str) -> bool,
+    pub(super) encoder: Encoder,
+    by_name: BTreeMap<String, MetricFamily>,
 }
 
 impl<'a> Families<'a> {
-    /// Begins a scrape. The `exemplars` are shown only in the `OpenMetrics` format.
-    pub(super) fn new(
-        format: MetricsFormat,
-        is_shown: &'a dyn Fn(&str) -> bool,
-        exemplars: &Exemplars,
-    ) -> Self {
-        let exemplars = match format {
-            MetricsFormat::Text => Exemplars::default(),
-            MetricsFormat::OpenMetrics => exemplars.clone(),
-        };
+    pub(super) fn new(encoder: Encoder, is_shown: &'a dyn Fn(&str) -> bool) -> Self {
         Self {
-            format,
             is_shown,
-            exemplars,
-            list: Vec::new(),
-            positions: BTreeMap::new(),
-            latest: 0,
-            common_labels: String::new(),
+            encoder,
+            by_name: BTreeMap::new(),
         }
     }
 
-    /// The text of each family, in the order of their names.
+    /// The pieces of the scrape's text.
     pub(super) fn into_texts(mut self) -> Vec<String> {
-        let end = (self.format == MetricsFormat::OpenMetrics).then(|| "# EOF\n".to_owned());
-        let positions = self.positions.into_values();
-        let texts = positions.filter_map(|position| self.list[position].text.take());
-        texts.chain(end).collect()
-    }
-
-    /// Puts `labels` before those of each series that `add` adds. These series get no exemplars.
-    pub(super) fn with_labels(&mut self, labels: Labels<'_>, add: impl FnOnce(&mut Self)) {
-        write_labels(&mut self.common_labels, labels);
-        add(self);
-        self.common_labels.clear();
+        for family in self.by_name.into_values() {
+            self.encoder.encode(&family);
+        }
+        self.encoder.finish()
     }
 
     /// Adds a series to a counter if the name ends with `_total`, else to a gauge.
@@ -93,22 +46,7 @@ impl<'a> Families<'a> {
         value: impl Value + Copy,
         help: &str,
     ) {
-        let kind = if name.ends_with("_total") {
-            "counter"
-        } else {
-            "gauge"
-        };
-        let position = self.find_family(name, kind, help);
-        if let Some(text) = &mut self.list[position].text {
-            write_sample(
-                text,
-                [name, ""],
-                &self.common_labels,
-                labels,
-                value.as_f64(),
-            );
-            text.push('\n');
-        }
+        self.add_sample(name, labels, value.as_f64(), help);
     }
 
     /// Adds several series with the same labels. Each row has a name, a value and a help text, as
@@ -125,141 +63,103 @@ impl<'a> Families<'a> {
         name: &str,
         labels: Labels<'_>,
         bounds: &[Duration],
-        histogram: &Histogram,
+        durations: &Histogram,
         help: &str,
     ) {
-        let cumulative = |(index, bound): (usize, &Duration)| {
-            (
-                bound.as_secs_f64(),
-                histogram.buckets.iter().take(index + 1).sum(),
-            )
+        let bucket = |(index, bound): (usize, &Duration)| {
+            let mut bucket = proto::Bucket::default();
+            bucket.set_upper_bound(bound.as_secs_f64());
+            bucket.set_cumulative_count(durations.buckets.iter().take(index + 1).sum());
+            bucket
         };
-        let total = (histogram.sum.as_secs_f64(), histogram.count());
-        self.add_histogram(
-            name,
-            labels,
-            bounds.iter().enumerate().map(cumulative),
-            total,
-            help,
-        );
+        let mut sample = histogram(durations.sum, durations.count());
+        sample.set_bucket(bounds.iter().enumerate().map(bucket).collect());
+        self.add_sample(name, labels, sample, help);
     }
 
-    /// Writes one series of a histogram. `buckets` are the finite bounds, each with the cumulative
-    /// count.
-    pub(super) fn add_histogram(
-        &mut self,
-        name: &str,
-        labels: Labels<'_>,
-        buckets: impl Iterator<Item = (f64, u64)>,
-        (sum, count): (f64, u64),
-        help: &str,
-    ) {
-        let exemplars = self
-            .exemplars
-            .of(iter::once(name).chain(labels.iter().map(|(_, value)| *value)));
-        let position = self.find_family(name, "histogram", help);
-        let Some(text) = &mut self.list[position].text else {
-            return;
-        };
-        let mut common = self.common_labels.clone();
-        write_labels(&mut common, labels);
-        let mut below = f64::NEG_INFINITY;
-        for (bound, count) in buckets.chain([(f64::INFINITY, count)]) {
-            // Write the bound with a decimal point, as `OpenMetrics` demands. The text format gets
-            // it too, because a series must have the same labels in both.
-            let le = if bound.is_finite() {
-                format!("{bound:?}")
-            } else {
-                "+Inf".to_owned()
-            };
-            write_sample(
-                text,
-                [name, "_bucket"],
-                &common,
-                &[("le", &le)],
-                count.as_f64(),
-            );
-            let latest = exemplars
-                .iter()
-                .find(|one| below < one.seconds && one.seconds <= bound);
-            text.extend(latest.map(ToString::to_string));
-            text.push('\n');
-            below = bound;
-        }
-        for (suffix, value) in [("_sum", sum), ("_count", count.as_f64())] {
-            write_sample(text, [name, suffix], &common, &[], value);
-            text.push('\n');
+    fn add_sample<S: Sample>(&mut self, name: &str, labels: Labels<'_>, sample: S, help: &str) {
+        let kind = S::kind(name);
+        let mut metric = Metric::from_label(labels.iter().copied().map(label_pair).collect());
+        sample.store(kind, &mut metric);
+        match self.by_name.get_mut(name) {
+            Some(family) => family.mut_metric().push(metric),
+            None => {
+                let mut family = empty_family(name, kind, help);
+                family.set_metric(vec![metric]);
+                self.add_family(family);
+            }
         }
     }
 
-    /// The position of a family. A new one begins with its `HELP` and `TYPE` lines.
-    fn find_family(&mut self, name: &str, kind: &str, help: &str) -> usize {
-        if let Some(latest) = self.list.get(self.latest) {
-            if latest.name == name {
-                return self.latest;
-            }
-            if self.list[latest.next].name == name {
-                self.latest = latest.next;
-                return self.latest;
-            }
+    /// Adds a family with all its series.
+    pub(super) fn add_family(&mut self, family: MetricFamily) {
+        if (self.is_shown)(family.name()) {
+            self.by_name.insert(family.name().to_owned(), family);
         }
-        let position = self.positions.get(name).copied().unwrap_or_else(|| {
-            let family = match self.format {
-                MetricsFormat::Text => name,
-                // In `OpenMetrics` only the series of a counter end with `_total`, not its family's
-                // name.
-                MetricsFormat::OpenMetrics => name.trim_end_matches("_total"),
-            };
-            let head = || format!("# HELP {family} {help}\n# TYPE {family} {kind}\n");
-            self.positions.insert(name.into(), self.list.len());
-            self.list.push(Family {
-                name: name.into(),
-                text: (self.is_shown)(name).then(head),
-                next: 0,
-            });
-            self.list.len() - 1
-        });
-        self.list[self.latest].next = position;
-        self.latest = position;
-        position
     }
 }
 
-/// Writes one sample without the newline. `name` is the family's name and a suffix such as
-/// `_bucket`. The `common` labels are written already.
-fn write_sample(text: &mut String, name: [&str; 2], common: &str, labels: Labels<'_>, value: f64) {
-    text.extend(name);
-    if !common.is_empty() || !labels.is_empty() {
-        text.push('{');
-        text.push_str(common);
-        write_labels(text, labels);
-        text.pop();
-        text.push('}');
-    }
-    text.push(' ');
-    // Most values are whole numbers, which take a fraction of the time.
-    let whole = value as u64;
-    if (whole as f64).to_bits() == value.to_bits() {
-        text.push_str(itoa::Buffer::new().format(whole));
-    } else {
-        write!(text, "{value}").expect("a String accepts all text");
-    }
+pub(super) fn empty_family(name: &str, kind: MetricType, help: &str) -> MetricFamily {
+    let mut family = MetricFamily::default();
+    family.set_name(name.to_owned());
+    family.set_field_type(kind);
+    family.set_help(help.to_owned());
+    family
 }
 
-/// Writes each label with a comma behind it.
-fn write_labels(text: &mut String, labels: Labels<'_>) {
-    for (name, value) in labels {
-        text.extend([name, "=\""]);
-        if value
-            .bytes()
-            .any(|byte| matches!(byte, b'\\' | b'"' | b'\n'))
-        {
-            let escaped = value.replace('\\', "\\\\").replace('"', "\\\"");
-            text.push_str(&escaped.replace('\n', "\\n"));
+pub(super) fn label_pair((name, value): (&str, &str)) -> LabelPair {
+    let mut pair = LabelPair::default();
+    pair.set_name(name.to_owned());
+    pair.set_value(value.to_owned());
+    pair
+}
+
+/// A histogram of `count` durations, without finite buckets.
+pub(super) fn histogram(sum: Duration, count: u64) -> proto::Histogram {
+    let mut histogram = proto::Histogram::default();
+    histogram.set_sample_sum(sum.as_secs_f64());
+    histogram.set_sample_count(count);
+    histogram
+}
+
+/// The value of a series: a number or a histogram.
+pub(super) trait Sample {
+    /// The type of the family with this name.
+    fn kind(name: &str) -> MetricType;
+
+    /// Makes this the value of `metric`, whose family has the type `kind`.
+    fn store(self, kind: MetricType, metric: &mut Metric);
+}
+
+impl Sample for f64 {
+    fn kind(name: &str) -> MetricType {
+        if name.ends_with("_total") {
+            MetricType::COUNTER
         } else {
-            text.push_str(value);
+            MetricType::GAUGE
         }
-        text.push_str("\",");
+    }
+
+    fn store(self, kind: MetricType, metric: &mut Metric) {
+        if kind == MetricType::COUNTER {
+            let mut counter = proto::Counter::default();
+            counter.set_value(self);
+            metric.set_counter(counter);
+        } else {
+            let mut gauge = proto::Gauge::default();
+            gauge.set_value(self);
+            metric.set_gauge(gauge);
+        }
+    }
+}
+
+impl Sample for proto::Histogram {
+    fn kind(_: &str) -> MetricType {
+        MetricType::HISTOGRAM
+    }
+
+    fn store(self, _: MetricType, metric: &mut Metric) {
+        metric.set_histogram(self);
     }
 }
 
@@ -295,9 +195,9 @@ impl Value for Timestamp {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
-    use crate::telemetry::FailoverTrace;
+    use crate::telemetry::exemplars::Exemplars;
+    use crate::telemetry::{FailoverTrace, MetricsFormat};
 
     fn encoded(format: MetricsFormat) -> String {
         const BOUNDS: &[Duration] = &[Duration::from_millis(100), Duration::from_secs(1)];
@@ -310,7 +210,7 @@ mod tests {
                 trace,
             );
         }
-        let mut families = Families::new(format, &|_| true, &exemplars);
+        let mut families = Families::new(Encoder::new(format, &exemplars), &|_| true);
         families.add("a_total", &[("role", "q\"b\\s\nn,le=\"5\"")], 7, "One.");
         families.add("b", &[], 0, "Two.");
         let durations = Histogram {

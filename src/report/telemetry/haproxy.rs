@@ -13,6 +13,7 @@ use jiff::Timestamp;
 use super::backend_counters::{Counts, HealthCounters};
 use super::families::Families;
 use super::process::{DaemonCounters, Process, max_fds};
+use super::table::Table;
 use crate::status::{Backend, Service, Status};
 use chinthe_core::{AdminState, BackendId, Verdict};
 use chinthe_proxy::{Ending, Rejection};
@@ -26,17 +27,22 @@ pub(super) fn add(
     process: &Process,
 ) {
     add_process(families, status, daemon, process);
-    for service in status.services.iter().filter(|service| service.enabled) {
-        for backend in &service.backends {
-            let counters = health.get(&backend_id(&service.name, &backend.name));
-            let counts = counters
-                .map(|counters| *counters.counts())
-                .unwrap_or_default();
-            add_server(families, &service.name, backend, &counts);
-        }
+    let services = status.services.iter().filter(|service| service.enabled);
+    for service in services.clone() {
         add_frontend(families, service, status.proxy.connections_limit);
         add_backend(families, service);
     }
+    let rows = services.flat_map(|service| {
+        service.backends.iter().map(move |server| {
+            let counters = health.get(&backend_id(&service.name, &server.name));
+            let counts = counters.map(|counters| *counters.counts());
+            (
+                [&*service.name, &*server.name],
+                (server, counts.unwrap_or_default()),
+            )
+        })
+    });
+    add_servers(&mut Table::new(families, ["proxy", "server"], rows));
 }
 
 fn add_process(
@@ -48,7 +54,7 @@ fn add_process(
     let sum = |value: fn(&Service) -> u64| status.services.iter().map(value).sum::<u64>();
     let limit = status.proxy.connections_limit;
     let accepted = sum(|service| service.connections_total.unwrap_or(0));
-    let started = process.start_time as f64;
+    let started = process.start_time;
 
     families.add_all(
         &[],
@@ -284,104 +290,106 @@ fn add_backend(families: &mut Families<'_>, service: &Service) {
     );
 }
 
-fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, counts: &Counts) {
-    let labels = [("proxy", service), ("server", &server.name)];
-    let current = server_state(server);
-    let failed_checks = counts.failures_while_up;
-    let check_duration = counts.check_duration.as_secs_f64();
-    let downs = counts.transitions[Verdict::Down as usize];
-    let last_change = Timestamp::now()
-        .duration_since(counts.changed_at)
-        .as_secs_f64();
-    let traffic = server.traffic();
+fn add_servers(table: &mut Table<'_, '_, (&Backend, Counts)>) {
+    let now = Timestamp::now();
 
     for state in ["UP", "DOWN", "MAINT", "DRAIN", "NOLB"] {
-        families.add(
+        table.add(
             "haproxy_server_status",
-            &[labels[0], labels[1], ("state", state)],
-            state == current,
+            &[("state", state)],
+            |(server, _)| server_state(server) == state,
             "State of the server: 1 for the current one.",
         );
     }
-    families.add_all(
-        &labels,
-        &[
-            (
-                "haproxy_server_weight",
-                &weight(server),
-                "The server's weight.",
-            ),
-            (
-                "haproxy_server_uweight",
-                &weight(server),
-                "The server's weight, as operators and its agent set it.",
-            ),
-            (
-                "haproxy_server_current_sessions",
-                &server.connections_active,
-                "Connections to the server that are open.",
-            ),
-            (
-                "haproxy_server_current_queue",
-                &0,
-                "Requests in a queue; always 0.",
-            ),
-            (
-                "haproxy_server_check_duration_seconds",
-                &check_duration,
-                "Duration of the last successful health check.",
-            ),
-            (
-                "haproxy_server_sessions_total",
-                &attempts(server),
-                "Clients that were sent to the server.",
-            ),
-            (
-                "haproxy_server_connection_attempts_total",
-                &attempts(server),
-                "Attempts to connect.",
-            ),
-            (
-                "haproxy_server_client_aborts_total",
-                &client_aborts(server),
-                "Connections that clients have reset.",
-            ),
-            (
-                "haproxy_server_server_aborts_total",
-                &server_aborts(server),
-                "Connections that the server has reset.",
-            ),
-            (
-                "haproxy_server_loadbalanced_total",
-                &attempts(server),
-                "Times that the server was selected.",
-            ),
-            (
-                "haproxy_server_check_last_change_seconds",
-                &last_change.max(0.0),
-                "Time since the last change between up and down.",
-            ),
-            (
-                "haproxy_server_check_failures_total",
-                &failed_checks,
-                "Health checks that failed while the server was not down.",
-            ),
-            (
-                "haproxy_server_check_up_down_total",
-                &downs,
-                "Times that the server went down.",
-            ),
-            (
-                "haproxy_server_bytes_in_total",
-                &traffic.bytes.received,
-                "Bytes to the server.",
-            ),
-            (
-                "haproxy_server_bytes_out_total",
-                &traffic.bytes.sent,
-                "Bytes from the server.",
-            ),
-        ],
+    table.add(
+        "haproxy_server_weight",
+        &[],
+        |(server, _)| weight(server),
+        "The server's weight.",
+    );
+    table.add(
+        "haproxy_server_uweight",
+        &[],
+        |(server, _)| weight(server),
+        "The server's weight, as operators and its agent set it.",
+    );
+    table.add(
+        "haproxy_server_current_sessions",
+        &[],
+        |(server, _)| server.connections_active,
+        "Connections to the server that are open.",
+    );
+    table.add(
+        "haproxy_server_current_queue",
+        &[],
+        |_| 0,
+        "Requests in a queue; always 0.",
+    );
+    table.add(
+        "haproxy_server_check_duration_seconds",
+        &[],
+        |(_, counts)| counts.check_duration.as_secs_f64(),
+        "Duration of the last successful health check.",
+    );
+    table.add(
+        "haproxy_server_sessions_total",
+        &[],
+        |(server, _)| attempts(server),
+        "Clients that were sent to the server.",
+    );
+    table.add(
+        "haproxy_server_connection_attempts_total",
+        &[],
+        |(server, _)| attempts(server),
+        "Attempts to connect.",
+    );
+    table.add(
+        "haproxy_server_client_aborts_total",
+        &[],
+        |(server, _)| client_aborts(server),
+        "Connections that clients have reset.",
+    );
+    table.add(
+        "haproxy_server_server_aborts_total",
+        &[],
+        |(server, _)| server_aborts(server),
+        "Connections that the server has reset.",
+    );
+    table.add(
+        "haproxy_server_loadbalanced_total",
+        &[],
+        |(server, _)| attempts(server),
+        "Times that the server was selected.",
+    );
+    table.add(
+        "haproxy_server_check_last_change_seconds",
+        &[],
+        |(_, counts)| now.duration_since(counts.changed_at).as_secs_f64().max(0.0),
+        "Time since the last change between up and down.",
+    );
+    table.add(
+        "haproxy_server_check_failures_total",
+        &[],
+        |(_, counts)| counts.failures_while_up,
+        "Health checks that failed while the server was not down.",
+    );
+    table.add(
+        "haproxy_server_check_up_down_total",
+        &[],
+        |(_, counts)| counts.transitions[Verdict::Down as usize],
+        "Times that the server went down.",
+    );
+    table.add(
+        "haproxy_server_bytes_in_total",
+        &[],
+        |(server, _)| server.traffic().bytes.received,
+        "Bytes to the server.",
+    );
+    table.add(
+        "haproxy_server_bytes_out_total",
+        &[],
+        |(server, _)| server.traffic().bytes.sent,
+        "Bytes from the server.",
     );
 }
 

@@ -5,9 +5,10 @@
 //! `ip_address`. A VIP has no virtual router id here, so `vrid` is 0. Metrics of VRRP packets (TTL,
 //! address lists, priority 0, interval) are left out.
 
+use prometheus::IntCounterVec;
+
 use super::counters::Counters;
 use super::families::Families;
-use super::series::{Counter, SeriesSet};
 use crate::status::Status;
 use chinthe_core::{Verdict, VipState};
 
@@ -15,7 +16,7 @@ pub(super) fn add(
     families: &mut Families<'_>,
     status: &Status,
     counters: &Counters,
-    holds: &SeriesSet<Counter, 2>,
+    holds: &IntCounterVec,
 ) {
     let messages = |direction| -> u64 {
         let count = |channel| counters.peer_messages.with([channel, direction]).get();
@@ -61,8 +62,8 @@ pub(super) fn add(
                 "State of the VIP: 0 starting, 1 backup, 2 master, 3 fault.",
             );
         }
-        let [acquired, released] =
-            ["acquired", "released"].map(|change| holds.with([&vip.name, change]).get());
+        let [acquired, released] = ["acquired", "released"]
+            .map(|change| holds.with_label_values(&[vip.name.as_str(), change]).get());
         families.add_all(
             &labels,
             &[

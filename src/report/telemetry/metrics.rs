@@ -5,15 +5,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use prometheus::{IntCounterVec, Opts};
 
-use super::backend_counters::HealthCounters;
+use super::backend_counters::{self, HealthCounters};
 use super::counters::Counters;
+use super::encoding::{Encoder, MetricsFormat};
 use super::exemplars::Exemplars;
-use super::families::{Families, MetricsFormat, Value as _};
+use super::families::{Families, Value as _};
 use super::process::{DaemonCounters, Process};
-use super::series::{Counter, SeriesSet, lock};
 use super::trace_id::FailoverTrace;
-use super::{haproxy, keepalived, status_metrics, takeovers};
+use super::{haproxy, keepalived, lock, status_metrics, takeovers};
 use crate::status::Status;
 use chinthe_config::{self as config, Config, Detail};
 use chinthe_core::{BackendId, Transition, VipState};
@@ -33,7 +34,7 @@ pub struct Metrics {
     /// What the driver counts.
     pub counters: Counters,
     /// How often this node has acquired and released each VIP: only `keepalived_compat` shows it.
-    holds: SeriesSet<Counter, 2>,
+    holds: IntCounterVec,
     process: Process,
     exemplars: Arc<Mutex<Exemplars>>,
     backends: BTreeMap<BackendId, Arc<HealthCounters>>,
@@ -45,8 +46,10 @@ pub struct Metrics {
 impl Metrics {
     /// Creates the metrics with all series at zero. `config_digest` is in hexadecimal digits.
     pub fn new(config: &Config, config_digest: &str) -> Self {
+        let holds = Opts::new("holds", "Not shown under this name.");
         let metrics = Self {
-            holds: SeriesSet::new(0),
+            holds: IntCounterVec::new(holds, &["vip", "change"])
+                .expect("name and labels are valid"),
             counters: Counters::new(),
             process: Process::new(),
             exemplars: Arc::default(),
@@ -132,7 +135,7 @@ impl Metrics {
             .iter()
             .filter(|(state, _)| **state == VipState::Active)
         {
-            self.holds.with([vip, change]).inc();
+            self.holds.with_label_values(&[vip, *change]).inc();
         }
         if let Some(phases) = phases {
             for (phase, duration) in [
@@ -206,7 +209,8 @@ impl Metrics {
             Detail::Holder => holds_vip || HEALTH_CHECKS.contains(&name),
             Detail::Aggregate => false,
         };
-        let mut families = Families::new(format, &is_shown, &lock(&self.exemplars));
+        let encoder = Encoder::new(format, &lock(&self.exemplars));
+        let mut families = Families::new(encoder, &is_shown);
         self.collect(status, daemon, &mut families);
         families.into_texts()
     }
@@ -220,9 +224,7 @@ impl Metrics {
             "Digest of the configuration in use, equal on nodes with the same configuration; always 1.",
         );
         self.counters.add_to(families, &self.vips);
-        self.backends
-            .values()
-            .for_each(|backend| backend.add_to(families));
+        backend_counters::add(families, self.backends.values().map(Arc::as_ref));
         status_metrics::add(families, status, daemon);
         takeovers::add(families, &status.vips, &daemon.events, Timestamp::now());
         if self.options.haproxy_compat {

@@ -1,7 +1,11 @@
 //! Facts about this process: its version, its environment, its use of resources, and the counters
 //! of its reporting.
 
-use procfs::ProcResult;
+use std::sync::Arc;
+
+use prometheus::core::Collector as _;
+use prometheus::process_collector::ProcessCollector;
+use prometheus::proto::MetricFamily;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -19,72 +23,35 @@ pub(super) const REVISION: &str = match option_env!("CHINTHE_REVISION") {
 /// The source of the metrics `process_*`, whose names and help texts all exporters have in common.
 #[derive(Debug, Clone)]
 pub(super) struct Process {
-    /// In seconds since the epoch, or 0 without `/proc`. It is read once, because the kernel's boot
-    /// time follows each step of the clock, and a change would look like a restart.
-    pub(super) start_time: u64,
+    collector: Arc<ProcessCollector>,
+    /// In seconds since the epoch, or 0 without `/proc`.
+    pub(super) start_time: f64,
 }
 
 impl Process {
     pub(super) fn new() -> Self {
-        let start_time = || -> ProcResult<u64> {
-            let ticks = procfs::process::Process::myself()?.stat()?.starttime;
-            Ok(procfs::boot_time_secs()? + ticks / procfs::ticks_per_second())
-        };
+        let collector = ProcessCollector::for_self();
+        let start_time = (collector.collect().iter())
+            .filter(|family| family.name() == "process_start_time_seconds")
+            .flat_map(MetricFamily::get_metric)
+            .next()
+            .map_or(0.0, |metric| metric.get_gauge().get_value());
         Self {
-            start_time: start_time().unwrap_or_default(),
+            collector: Arc::new(collector),
+            start_time,
         }
     }
 
     pub(super) fn add_to(&self, families: &mut Families<'_>) {
-        let Ok(process) = procfs::process::Process::myself() else {
-            return;
-        };
-        let cpu = clock_gettime(ClockId::ProcessCPUTime);
-        families.add_all(
-            &[],
-            &[
-                (
-                    "process_cpu_seconds_total",
-                    &(cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9),
-                    "Total user and system CPU time spent in seconds.",
-                ),
-                (
-                    "process_max_fds",
-                    &max_fds(),
-                    "Maximum number of open file descriptors.",
-                ),
-                (
-                    "process_start_time_seconds",
-                    &self.start_time,
-                    "Start time of the process since unix epoch in seconds.",
-                ),
-            ],
-        );
-        if let Ok(count) = process.fd_count() {
-            let help = "Number of open file descriptors.";
-            families.add("process_open_fds", &[], count, help);
-        }
-        if let Ok(stat) = process.stat() {
-            families.add_all(
-                &[],
-                &[
-                    (
-                        "process_virtual_memory_bytes",
-                        &stat.vsize,
-                        "Virtual memory size in bytes.",
-                    ),
-                    (
-                        "process_resident_memory_bytes",
-                        &(stat.rss * procfs::page_size()),
-                        "Resident memory size in bytes.",
-                    ),
-                    (
-                        "process_threads",
-                        &(stat.num_threads as u64),
-                        "Number of OS threads in the process.",
-                    ),
-                ],
-            );
+        for family in self.collector.collect() {
+            if family.name() == "process_cpu_seconds_total" {
+                // The collector counts whole seconds, of which an idle node needs one in two minutes.
+                let time = clock_gettime(ClockId::ProcessCPUTime);
+                let seconds = time.tv_sec as f64 + time.tv_nsec as f64 / 1e9;
+                families.add(family.name(), &[], seconds, family.help());
+            } else {
+                families.add_family(family);
+            }
         }
     }
 }

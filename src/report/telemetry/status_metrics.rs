@@ -1,19 +1,20 @@
 //! The metrics that show values of the status. To add one, add a call of [`Families::add`], or a
-//! row to a call of [`Families::add_all`].
+//! row to a call of [`Families::add_all`]. For a value of each backend, add a call of [`Table::add`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use strum::VariantArray;
 
-use super::families::Families;
+use super::families::{Families, Value as _, histogram};
 use super::process::{DaemonCounters, REVISION, VERSION};
+use super::table::Table;
 use crate::status::{
     Backend, Outage, ProblemKind, Service, Status, SubjectKind, Vip, local_port_name,
 };
 use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 use chinthe_proxy::{
-    CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, FIRST_BYTE_BOUNDS, Histogram,
+    CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectFailure, Ending, FIRST_BYTE_BOUNDS,
     QUEUE_DURATION_BOUNDS,
 };
 
@@ -28,13 +29,9 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status, daemon: &DaemonC
     for service in status.services.iter().filter(|service| service.enabled) {
         add_service(families, service, status.proxy.connections_limit);
         add_limit_near(families, service, status);
-        for backend in &service.backends {
-            let name = [("service", &*service.name), ("backend", &backend.name)];
-            families.with_labels(&name, |families| {
-                add_backend(families, service, backend, &status.node);
-            });
-        }
+        add_addresses(families, service);
     }
+    add_backends(families, status);
 }
 
 fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounters) {
@@ -525,136 +522,179 @@ fn special_state(backend: &Backend) -> Option<&'static str> {
     }
 }
 
-fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend, node: &str) {
-    let traffic = backend.traffic();
+fn add_addresses(families: &mut Families<'_>, service: &Service) {
+    for backend in &service.backends {
+        for endpoint in backend.endpoints.iter().filter(|one| !one.is_removed) {
+            families.add(
+                "chinthe_backend_address_up",
+                &[("service", &service.name), ("backend", &backend.name), ("address", &endpoint.address)],
+                endpoint.health == Verdict::Up,
+                "Whether an address is up according to this node's own health checks. Only for the present addresses of a backend's name.",
+            );
+        }
+    }
+}
 
+/// A row of the backends' table.
+type Row<'a> = (&'a Service, &'a Backend);
+
+fn add_backends(families: &mut Families<'_>, status: &Status) {
+    let services = status.services.iter().filter(|service| service.enabled);
+    let rows = services.flat_map(|service| {
+        let backends = service.backends.iter();
+        backends.map(move |backend| ([&*service.name, &*backend.name], (service, backend)))
+    });
+    let mut table = Table::new(families, ["service", "backend"], rows);
+    add_backend_states(&mut table, &status.node);
+    add_backend_traffic(&mut table);
+}
+
+fn add_backend_states(table: &mut Table<'_, '_, Row<'_>>, node: &str) {
     for &state in AdminState::VARIANTS {
-        families.add("chinthe_backend_admin_state", &[("state", state.as_str())], state == backend.admin,
-            "State that operators have set for the backend: 1 for the current one, 0 for the others.");
+        table.add(
+            "chinthe_backend_admin_state",
+            &[("state", state.as_str())],
+            |(_, backend)| backend.admin == state,
+            "State that operators have set for the backend: 1 for the current one, 0 for the others.",
+        );
     }
-    if let Some(state) = special_state(backend) {
-        families.add("chinthe_backend_state_info", &[("state", state)], 1,
-            "A state of the backend that `chinthe_backend_check_up` doesn't show: `maint`, `other_role` or `silent`; always 1, and no series in another state.");
+    for state in ["maint", "other_role", "silent"] {
+        table.add_some(
+            "chinthe_backend_state_info",
+            &[("state", state)],
+            &|(_, backend)| (special_state(backend) == Some(state)).then_some(1.0),
+            "A state of the backend that `chinthe_backend_check_up` doesn't show: `maint`, `other_role` or `silent`; always 1, and no series in another state.",
+        );
     }
-    for &verdict in Verdict::VARIANTS {
-        let members = backend
-            .views
-            .values()
-            .filter(|view| **view == verdict)
-            .count();
-        families.add(
+    for verdict in Verdict::VARIANTS {
+        table.add(
             "chinthe_backend_views",
             &[("verdict", verdict.as_str())],
-            members,
+            |(_, backend)| {
+                backend
+                    .views
+                    .values()
+                    .filter(|view| *view == verdict)
+                    .count()
+            },
             "Members by their verdict on the backend, this node included.",
         );
     }
-    for endpoint in backend
-        .endpoints
-        .iter()
-        .filter(|endpoint| !endpoint.is_removed)
-    {
-        families.add(
-            "chinthe_backend_address_up",
-            &[("address", &endpoint.address)],
-            endpoint.health == Verdict::Up,
-            "Whether an address is up according to this node's own health checks. Only for the present addresses of a backend's name.",
-        );
-    }
-    for (reason, attempts) in traffic.connect_failures.named() {
-        families.add(
+    table.add(
+        "chinthe_backend_up",
+        &[],
+        |(_, backend)| backend.usable,
+        "Whether new connections go to the backend.",
+    );
+    table.add(
+        "chinthe_backend_check_up",
+        &[],
+        |(_, backend)| backend.health == Verdict::Up,
+        "Whether the backend is up according to this node's own health checks.",
+    );
+    table.add(
+        "chinthe_backend_unavailable",
+        &[],
+        |(_, backend)| backend.has_other_role,
+        "Whether the backend is down only because it has another role than its check asks for, with `tests_role` or `passes_on`.",
+    );
+    table.add(
+        "chinthe_backend_disagreement",
+        &[],
+        |(_, backend)| backend.is_disputed(),
+        "Whether this node's own verdict differs from that of the majority of the members.",
+    );
+    table.add(
+        "chinthe_backend_lost",
+        &[],
+        |(_, backend)| backend.lost_on.contains(node),
+        "Whether this node has lost the backend: its checks have failed here for 15 s, while they passed on another node.",
+    );
+    table.add(
+        "chinthe_backend_weight",
+        &[],
+        |(_, backend)| backend.weight,
+        "The backend's share of new connections, relative to the other backends' weights.",
+    );
+    table.add_some(
+        "chinthe_backend_silent",
+        &[],
+        &|(service, backend)| service.is_relayed.then(|| backend.silent.as_f64()),
+        "Whether the last 10 clients, over at least 10 s, have sent the backend something and got no byte from it. Only for proxied TCP.",
+    );
+}
+
+fn add_backend_traffic(table: &mut Table<'_, '_, Row<'_>>) {
+    for &reason in ConnectFailure::VARIANTS {
+        table.add(
             "chinthe_backend_connect_failures_total",
-            &[("reason", reason)],
-            attempts,
+            &[("reason", reason.into())],
+            |(_, backend)| backend.traffic().connect_failures[reason as usize],
             "Attempts to connect to the backend that failed, by reason.",
         );
     }
-    for (direction, bytes) in [("in", traffic.bytes.received), ("out", traffic.bytes.sent)] {
-        families.add(
-            "chinthe_backend_bytes_total",
-            &[("direction", direction)],
-            bytes,
-            "Bytes relayed from clients to the backend (in) and back (out).",
-        );
-    }
-    families.add_all(
-        &[],
-        &[
-            (
-                "chinthe_backend_up",
-                &backend.usable,
-                "Whether new connections go to the backend.",
-            ),
-            (
-                "chinthe_backend_check_up",
-                &(backend.health == Verdict::Up),
-                "Whether the backend is up according to this node's own health checks.",
-            ),
-            (
-                "chinthe_backend_unavailable",
-                &backend.has_other_role,
-                "Whether the backend is down only because it has another role than its check asks for, with `tests_role` or `passes_on`.",
-            ),
-            (
-                "chinthe_backend_disagreement",
-                &backend.is_disputed(),
-                "Whether this node's own verdict differs from that of the majority of the members.",
-            ),
-            (
-                "chinthe_backend_lost",
-                &backend.lost_on.contains(node),
-                "Whether this node has lost the backend: its checks have failed here for 15 s, while they passed on another node.",
-            ),
-            (
-                "chinthe_backend_weight",
-                &backend.weight,
-                "The backend's share of new connections, relative to the other backends' weights.",
-            ),
-            (
-                "chinthe_backend_connections_total",
-                &backend.connections_total.unwrap_or(0),
-                "Connections established to the backend.",
-            ),
-            (
-                "chinthe_backend_connections_active",
-                &backend.connections_active,
-                "Connections open to the backend.",
-            ),
-        ],
+    let name = "chinthe_backend_bytes_total";
+    let help = "Bytes relayed from clients to the backend (in) and back (out).";
+    table.add(
+        name,
+        &[("direction", "in")],
+        |(_, backend)| backend.traffic().bytes.received,
+        help,
     );
-
-    if let Some((limit, used)) = backend
-        .connections_limit
-        .zip(backend.connections_limit_used)
-    {
-        families.add("chinthe_backend_connections_limit", &[], limit,
-            "Connections that all nodes together may have to the backend. Only for a backend with a limit.");
-        families.add("chinthe_backend_connections_limit_used", &[], used,
-            "Connections of all nodes that count against the backend's limit. Each node reports the cluster's sum.");
-    }
-    if !service.is_relayed {
-        return;
-    }
-    families.add("chinthe_backend_silent", &[], backend.silent,
-        "Whether the last 10 clients, over at least 10 s, have sent the backend something and got no byte from it. Only for proxied TCP.");
-    for (end, connections) in traffic.endings.named() {
-        families.add(
+    table.add(
+        name,
+        &[("direction", "out")],
+        |(_, backend)| backend.traffic().bytes.sent,
+        help,
+    );
+    table.add(
+        "chinthe_backend_connections_total",
+        &[],
+        |(_, backend)| backend.connections_total.unwrap_or(0),
+        "Connections established to the backend.",
+    );
+    table.add(
+        "chinthe_backend_connections_active",
+        &[],
+        |(_, backend)| backend.connections_active,
+        "Connections open to the backend.",
+    );
+    let limit = |backend: &Backend| {
+        backend
+            .connections_limit
+            .zip(backend.connections_limit_used)
+    };
+    table.add_some(
+        "chinthe_backend_connections_limit",
+        &[],
+        &|(_, backend)| limit(backend).map(|(limit, _)| limit.as_f64()),
+        "Connections that all nodes together may have to the backend. Only for a backend with a limit.",
+    );
+    table.add_some(
+        "chinthe_backend_connections_limit_used",
+        &[],
+        &|(_, backend)| limit(backend).map(|(_, used)| used.as_f64()),
+        "Connections of all nodes that count against the backend's limit. Each node reports the cluster's sum.",
+    );
+    for &end in Ending::VARIANTS {
+        table.add_some(
             "chinthe_backend_connections_closed_total",
-            &[("end", end)],
-            connections,
+            &[("end", end.into())],
+            &|(service, backend)| {
+                let connections = backend.traffic().endings[end as usize];
+                service.is_relayed.then(|| connections.as_f64())
+            },
             "Proxied TCP connections to the backend that have ended, by how they ended.",
         );
     }
-    let sum = Duration::from_micros(traffic.reply_microseconds);
-    let first_bytes = Histogram {
-        buckets: vec![traffic.replies],
-        sum,
-    };
-    families.add_durations(
+    table.add_some(
         "chinthe_backend_first_byte_seconds",
         &[],
-        &[],
-        &first_bytes,
+        &|(service, backend)| {
+            let traffic = backend.traffic();
+            let sum = Duration::from_micros(traffic.reply_microseconds);
+            service.is_relayed.then(|| histogram(sum, traffic.replies))
+        },
         "Time to the backend's first byte, as a sum and a count. The service has the buckets.",
     );
 }
