@@ -183,6 +183,18 @@ fn the_modules_of_the_guard_import_only_from_earlier_ones() {
 }
 
 #[test]
+fn the_modules_of_the_status_import_only_from_earlier_ones() {
+    for root in [
+        &["status"][..],
+        &["status", "problems"],
+        &["status", "search"],
+    ] {
+        let file = format!("src/report/{}/mod.rs", root.join("/"));
+        assert_none(&wrong_imports(Path::new(&file), root));
+    }
+}
+
+#[test]
 fn an_import_is_found_in_each_of_its_spellings() {
     for (code, expected) in [
         ("use crate::{a, b::{C, d as e}};", "a b::C b::d"),

@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
+use super::model::{self, Explanation};
+use super::phrases::list;
+use super::problems::describe_silent_network;
 use super::snapshot::Snapshot;
-use crate::status::{self, Explanation};
 use chinthe_config::{self as config, Config, Identity, Track, duration_text};
 use chinthe_core::{
     BackendReach, CandidateObservation, Cause, CheckResult, Indicator, MemberId, MemberState,
@@ -59,7 +61,7 @@ impl TrackResult<'_> {
     /// The points that this tracked service or check adds to the node's priority, as the status
     /// shows them. `None` if it makes the node ineligible, or if it adds 0 points and unreachable
     /// backends are not the reason.
-    fn to_status_contribution(&self) -> Option<status::Contribution> {
+    fn to_status_contribution(&self) -> Option<model::Contribution> {
         let PriorityContribution::Points(points) = self.contribution else {
             return None;
         };
@@ -67,12 +69,12 @@ impl TrackResult<'_> {
         let mut reach = None;
         if lost > 0 && self.weight.is_reduced_by_lost_backends(self.result) {
             let reached = total - lost;
-            reach = Some(status::Reach { reached, total });
+            reach = Some(model::Reach { reached, total });
         }
         if points == 0 && reach.is_none() {
             return None;
         }
-        Some(status::Contribution {
+        Some(model::Contribution {
             name: self.track.name.clone(),
             points,
             reach,
@@ -85,7 +87,7 @@ pub(crate) fn candidates(
     snapshot: &Snapshot,
     vip: &config::Vip,
     observed: &VipObservation,
-) -> Vec<status::Candidate> {
+) -> Vec<model::Candidate> {
     let explainer = ElectionExplainer {
         snapshot,
         core: &snapshot.core,
@@ -110,7 +112,7 @@ struct ElectionExplainer<'a> {
 
 impl ElectionExplainer<'_> {
     /// Every node that is configured for a VIP, by descending priority.
-    fn candidates(&self, vip: &config::Vip, observed: &VipObservation) -> Vec<status::Candidate> {
+    fn candidates(&self, vip: &config::Vip, observed: &VipObservation) -> Vec<model::Candidate> {
         let holder = self
             .core
             .vip(vip_id(vip.elected_as()))
@@ -139,10 +141,10 @@ impl ElectionExplainer<'_> {
             })
         });
         let better = better.map(|view| view.name);
-        let mut candidates: Vec<status::Candidate> = views
+        let mut candidates: Vec<model::Candidate> = views
             .iter()
             .enumerate()
-            .map(|(place, view)| status::Candidate {
+            .map(|(place, view)| model::Candidate {
                 node: view.name.to_owned(),
                 effective_priority: view.priority(),
                 eligible: view.is_eligible(),
@@ -293,7 +295,7 @@ impl ElectionExplainer<'_> {
         let takes_over = of_policy.is_some_and(Reason::is_transient);
 
         if view.is_eligible() {
-            reason += &status::list("; its faults: ", faults, ", ");
+            reason += &list("; its faults: ", faults, ", ");
         }
         let base_priority = fitness.base_priority;
         let tracks = self.track_results(vip, view);
@@ -314,7 +316,7 @@ impl ElectionExplainer<'_> {
         let raise =
             (i32::from(view.priority()) - i32::from(base_priority)).saturating_sub(fitness.points);
         if fitness.is_destination && raise > 0 {
-            contributions.push(status::Contribution {
+            contributions.push(model::Contribution {
                 name: "move".into(),
                 points: raise,
                 reach: None,
@@ -383,7 +385,7 @@ impl ElectionExplainer<'_> {
             }
             Cause::ClientsUnreachable => {
                 let is_alone = self.core.cluster.running_members().next().is_none();
-                status::describe_silent_network(interface, is_alone)
+                describe_silent_network(interface, is_alone)
             }
             Cause::Isolated => "it reaches neither other nodes nor backends".to_owned(),
             Cause::AddressRemoved => {

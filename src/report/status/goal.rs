@@ -1,6 +1,8 @@
 //! Whether the VIPs have moved as an override demands. The commands and the page both wait for that.
 
-use super::{Candidate, ProblemKind, Status, SubjectKind, Vip};
+use super::model::{Candidate, Status, Vip};
+use super::problems::ProblemKind;
+use super::subject::SubjectKind;
 
 /// What an override of a node or a VIP has to achieve.
 #[derive(Debug, Clone, PartialEq, Eq)]

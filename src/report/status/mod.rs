@@ -10,29 +10,37 @@
 //! [`observe`](crate::observe) builds a [`Status`] for each request, from a [`Snapshot`] and from the
 //! proxy's counters. The JSON has all of it. Readers ignore fields that they do not know, so that
 //! nodes of different versions work together.
+//!
+//! A module imports only from those that are declared before it.
 
-mod candidates;
-mod causes;
-mod clients;
-mod connections;
-pub mod explanation;
-pub mod goal;
 mod incidents;
-mod model;
-mod node_names;
 mod outage;
 mod phrases;
 mod problem_details;
-mod problem_text;
-mod problems;
-mod snapshot;
-mod spares;
 mod subject;
-mod systemd_line;
 mod table;
-pub mod text;
 mod traffic;
+
+mod problems;
+
+mod problem_text;
+
+mod causes;
+mod model;
+mod snapshot;
+
+mod candidates;
+mod search;
+
+pub mod explanation;
+pub mod goal;
+mod systemd_line;
+pub mod text;
 mod verdict;
+
+mod connections;
+
+mod clients;
 
 pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 
@@ -43,15 +51,17 @@ pub use self::clients::{Client, ClientList, LastRefusal};
 pub use self::connections::{ClientFilter, Connection, ConnectionList, MissingNode};
 pub use self::incidents::Incidents;
 pub use self::model::*;
-pub use self::node_names::{member_name, peer_from_config_entry};
 pub use self::outage::Outage;
 pub(crate) use self::phrases::duration_text;
 pub use self::phrases::{Excerpt, list};
 pub use self::problem_details::*;
 pub use self::problem_text::ProblemText;
 pub use self::problems::*;
-pub use self::snapshot::{LazyObservation, MemberValues, Snapshot, VipFacts};
-pub(crate) use self::spares::vips_without_spare_node;
+pub use self::search::{can_judge_cluster_health, find_problems};
+pub(crate) use self::search::{checked_service_name, silent_service, vips_without_spare_node};
+pub use self::snapshot::{
+    LazyObservation, MemberValues, Snapshot, VipFacts, member_name, peer_from_config_entry,
+};
 pub use self::subject::{Subject, SubjectKind};
 pub use self::systemd_line::systemd_line;
 pub use self::traffic::TrafficWatch;

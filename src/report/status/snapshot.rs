@@ -1,19 +1,20 @@
-//! The state of a node at one moment, from which the status and the problems follow.
+//! The state of a node at one moment, from which the status and the problems follow, and the
+//! names by which they call the cluster's nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::LazyLock;
 
 use jiff::Timestamp;
 
 use super::incidents::Incidents;
 use super::model::Forwarding;
-use super::node_names::{member_name, peer_from_config_entry};
 use super::problem_details::{Majority, Peer};
 use super::problems::Problem;
-use chinthe_config::{self as config, Node};
+use chinthe_config::{self as config, Identity, Node};
 use chinthe_core::{
-    AdminState, CheckId, CheckResult, MemberId, Observation, ServiceObservation, Time, VipId,
-    VipObservation,
+    AdminState, CheckId, CheckResult, ConfiguredNode, MemberId, NamedNode, Observation, Roster,
+    ServiceObservation, Time, VipId, VipObservation,
 };
 use chinthe_wire::member_id;
 
@@ -207,5 +208,42 @@ impl Snapshot {
 
     pub(crate) fn member_name(&self, id: MemberId) -> String {
         member_name(&self.core.cluster.roster, &self.node.identity, id)
+    }
+}
+
+/// The name of a node, or its id in hexadecimal digits if the node is unknown.
+pub fn member_name(roster: &Roster, own: &Identity, id: MemberId) -> String {
+    if id == member_id(&own.name) {
+        return own.name.clone();
+    }
+    let recorded = roster.get(id).map(|record| record.name.as_str());
+    // A stored override can name a node that this one has not met since its start.
+    let name = recorded.or_else(|| roster.names().find(|name| member_id(name) == id));
+    name.map_or_else(|| format!("{:016x}", id.0), str::to_owned)
+}
+
+/// The name and address with which the status shows an entry of `[cluster.nodes]` or `seeds`.
+pub fn peer_from_config_entry(named: &ConfiguredNode) -> Peer {
+    match &named.node {
+        NamedNode::SeedAddress(address) => unnamed_peer(*address),
+        NamedNode::Listed { name, .. } | NamedNode::SeedName(name) => Peer {
+            name: name.clone(),
+            address: named.addresses.first().map(ToString::to_string),
+        },
+    }
+}
+
+/// The node at an address, as the status shows it: with its name from the configuration file, or
+/// else with the address as its name.
+pub(super) fn peer_at_address(roster: &Roster, address: IpAddr) -> Peer {
+    let mut entries = roster.configured_nodes().iter();
+    let named = entries.find(|named| named.addresses.contains(&address));
+    named.map_or_else(|| unnamed_peer(address), peer_from_config_entry)
+}
+
+fn unnamed_peer(address: IpAddr) -> Peer {
+    Peer {
+        name: address.to_string(),
+        address: None,
     }
 }

@@ -4,11 +4,12 @@
 //!
 //! | step | where |
 //! |---|---|
-//! | It is found in each snapshot, for as long as it lasts. | `search.rs`, and the file of its subject |
+//! | It is found in each snapshot, for as long as it lasts. | the file of its subject in `status/search/` |
 //! | Or only a part of the control loop can see it, such as a failed `notify`. | that part's `problems()` |
 //! | It is reported after the time in its row, so that a planned move or a start is no problem. | `observe/problem_watch.rs` |
 //! | If its row says `Gossiped`, it goes to the other nodes. Equal problems are shown as one, so it must not contain values that change all the time. | `observe/problem_watch.rs` |
 //! | It may make an outage of a service. | `observe/outages.rs` |
+//! | It gets a message and a hint. | the file of its subject in this directory |
 //! | It is listed below the problem that causes it. | `status/causes.rs` |
 //!
 //! This file has one table of all kinds, because its order is their urgency. The function that a
@@ -20,16 +21,17 @@
     reason = "the table of problems passes each field by reference"
 )]
 
-mod backend;
-mod check;
-mod cluster;
 mod message;
+
+mod backend;
+mod cluster;
 mod node;
 mod path_checks;
-mod search;
 mod service;
 mod storage;
 mod vip;
+
+mod check;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -41,9 +43,6 @@ pub use self::backend::TLS_REFUSED_HINT;
 pub use self::check::HIDDEN_PROCESS_HINT;
 pub use self::cluster::{APPLY_COMMAND, diff_command};
 pub use self::node::describe_program_missing_addresses;
-pub(crate) use self::path_checks::checked_service_name;
-pub use self::search::{can_judge_cluster_health, find_problems};
-pub(crate) use self::service::silent_service;
 pub use self::vip::{describe_shortage, describe_silent_network};
 
 use self::message::Wording;

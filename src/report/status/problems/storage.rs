@@ -1,23 +1,11 @@
-//! The problems of a node's state directory: the search for them, and then the message and the hint of each.
+//! The messages and hints for the problems of a node's state directory.
 
 use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::Problem;
 use super::message::Wording;
-use super::search::Search;
-use crate::status::duration_text;
-
-pub(super) fn find_restored_overrides(search: &mut Search<'_>) {
-    let restored = search.snapshot.core.overrides.restored;
-    if let Some(stored_unix_ms) = restored.stored_unix_ms {
-        search.found.push(Problem::OverridesRestored {
-            stored_unix_ms,
-            is_drain_suspended: restored.own_drain.is_some(),
-        });
-    }
-}
+use crate::status::phrases::duration_text;
 
 pub(crate) fn overrides_restored(
     node: &str,

@@ -1,10 +1,30 @@
-//! The order in which a snapshot is searched for problems. The file of each subject has its search.
+//! The search of a snapshot for problems. The file of each subject has its search, and this one
+//! their order.
+//!
+//! A module imports only from those that are declared before it.
+
+mod context;
+
+mod backend;
+mod check;
+mod cluster;
+mod path_checks;
+mod service;
+mod storage;
+mod vip;
+
+mod node;
 
 use std::time::Duration;
 
-use super::{Problem, ProblemKind, check, cluster, node, path_checks, service, storage, vip};
-use crate::status::snapshot::Snapshot;
-use crate::status::traffic::TrafficWatch;
+pub(crate) use self::path_checks::checked_service_name;
+pub(crate) use self::service::silent_service;
+pub(crate) use self::vip::vips_without_spare_node;
+
+use self::context::Search;
+use super::problems::{Problem, ProblemKind};
+use super::snapshot::Snapshot;
+use super::traffic::TrafficWatch;
 use chinthe_proxy::Counters;
 
 /// The longest time after its start for which the status reports the node as starting, even if a
@@ -63,12 +83,4 @@ pub fn find_problems(
     let mut found = std::mem::take(&mut search.found);
     found.sort_by_key(Problem::kind);
     found
-}
-
-/// What a search reads, and what it has found so far.
-pub(super) struct Search<'a> {
-    pub(super) snapshot: &'a Snapshot,
-    pub(super) traffic: &'a TrafficWatch,
-    pub(super) counters: &'a Counters,
-    pub(super) found: Vec<Problem>,
 }
