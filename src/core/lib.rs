@@ -83,4 +83,4 @@ pub use chinthe_election::members::{
     MemberWithVipEntry, Members, NodeRecord, Roster,
 };
 pub use chinthe_election::quorum::{KnownVoterLists, Quorum, VoteCounting, VoterChangeError};
-pub use chinthe_election::{Rank, guard};
+pub use chinthe_election::{AttemptFailure, Rank, guard};

@@ -8,6 +8,7 @@ use crate::model::{
     OverrideTarget, OverrideValue, ServiceId, Transition, VerdictChange, VipId,
 };
 use crate::path_checks;
+use chinthe_election::AttemptFailure;
 use chinthe_election::guard::{ConnectionsToReset, VipOrder};
 
 /// An action that the core asks the daemon to carry out, because the core does no I/O itself.
@@ -110,6 +111,8 @@ pub enum Output {
     },
     /// Another machine claims a VIP that this node holds.
     Conflict { vip: VipId, by: Claimant },
+    /// An attempt of this node to take a VIP over has failed.
+    AttemptFailed { vip: VipId, failure: AttemptFailure },
     /// A VIP changed its state on this node.
     Transition(Transition),
 }

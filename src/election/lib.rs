@@ -170,4 +170,4 @@ mod state_machine;
 pub use self::rank::{Rank, best_living_holder};
 pub use self::resignations::ResignationOutbox;
 pub use self::situation::{ElectionSituation, OwnCandidacy};
-pub use self::state_machine::{Election, ElectionAction, SavedElection};
+pub use self::state_machine::{AttemptFailure, Election, ElectionAction, SavedElection};

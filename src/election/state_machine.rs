@@ -110,6 +110,19 @@ pub enum ElectionAction {
     Resign(Option<MemberId>),
     /// The VIP's state on this node has changed.
     Transition(Transition),
+    /// An attempt to acquire the VIP has failed. This is only a report for the log.
+    AttemptFailed(AttemptFailure),
+}
+
+/// Why an attempt to acquire a VIP has failed (R7 of `PROTOCOL.md`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AttemptFailure {
+    /// The guard has not confirmed the first ARP or ND probe in time.
+    ProbeUnconfirmed,
+    /// The guard has not confirmed the order to add the addresses in time.
+    HoldUnconfirmed,
+    /// The guard has reported that it has not added the addresses, or has removed them again.
+    HoldEnded(Cause),
 }
 
 /// What the new daemon of an upgrade needs to continue an election without a transition.
@@ -167,7 +180,9 @@ impl Election {
             }
             // The guard hasn't confirmed the order in time. It may still have added the addresses,
             // so withdraw the claim only when the fence has surely closed (R7 of `PROTOCOL.md`).
-            (Acquiring { until, .. }, _) if now >= until + FENCE_MARGIN => self.fail_attempt(now),
+            (Acquiring { until, .. }, _) if now >= until + FENCE_MARGIN => {
+                self.fail_attempt(AttemptFailure::HoldUnconfirmed, now);
+            }
             (state @ Acquiring { until, .. }, _) => {
                 self.state = state;
                 self.schedule_update_at(until + FENCE_MARGIN);
@@ -264,7 +279,7 @@ impl Election {
         // Renewing this claim would keep the other candidates waiting for as long as the guard is
         // busy.
         if attempt.is_some_and(|attempt| attempt.is_stalled(half, now)) {
-            self.has_failed = true;
+            self.record_failure(AttemptFailure::ProbeUnconfirmed);
             vacancy.restart_claim_slots(now);
             self.schedule_update_at(now);
             return Backup(Some(vacancy));
@@ -348,9 +363,14 @@ impl Election {
 
     /// Ends an attempt to acquire the VIP whose order the guard has not carried out, and lets the
     /// other candidates go first (R7 of `PROTOCOL.md`).
-    fn fail_attempt(&mut self, now: Time) {
-        self.has_failed = true;
+    fn fail_attempt(&mut self, failure: AttemptFailure, now: Time) {
         self.abort_acquisition(now);
+        self.record_failure(failure);
+    }
+
+    fn record_failure(&mut self, failure: AttemptFailure) {
+        self.has_failed = true;
+        self.actions.push(ElectionAction::AttemptFailed(failure));
     }
 
     fn abort_acquisition(&mut self, now: Time) {
@@ -486,7 +506,7 @@ impl Election {
                 let stays = cause == Cause::AddressRemoved && situation.own.ineligibility.is_none();
                 self.resign(stays.then_some(situation.me), cause, situation);
             }
-            Acquiring { .. } => self.fail_attempt(situation.now),
+            Acquiring { .. } => self.fail_attempt(AttemptFailure::HoldEnded(cause), situation.now),
             Initialize | Backup(_) | Claiming(..) => {}
         }
     }

@@ -150,7 +150,9 @@ impl AddedAddresses {
                     outputs.push(Output::Order(id, VipOrder::Release { drain: false }));
                 }
                 ElectionAction::Resign(_) => self.has_released = true,
-                ElectionAction::Query(_) | ElectionAction::Transition(_) => {}
+                ElectionAction::Query(_)
+                | ElectionAction::Transition(_)
+                | ElectionAction::AttemptFailed(_) => {}
             }
         }
     }

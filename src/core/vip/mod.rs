@@ -361,6 +361,10 @@ impl VipInstance {
                         successor,
                     });
                 }
+                ElectionAction::AttemptFailed(failure) => {
+                    let vip = self.id();
+                    self.outputs.push(Output::AttemptFailed { vip, failure });
+                }
                 ElectionAction::Transition(transition) => {
                     if transition.to == VipState::Active {
                         self.candidate.begin_hold(context);

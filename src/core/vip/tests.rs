@@ -9,7 +9,9 @@ use crate::model::{
     VipState,
 };
 use crate::output::Output;
-use crate::{Core, Input, MemberState, NodeInput, PeerInput, VipInput, ideal_guard_reply};
+use crate::{
+    AttemptFailure, Core, Input, MemberState, NodeInput, PeerInput, VipInput, ideal_guard_reply,
+};
 use chinthe_election::guard::VipOrder;
 
 const VIP: VipId = VipId(1);
@@ -545,4 +547,49 @@ fn a_starting_node_is_a_candidate_only_when_it_has_the_forwarded_connections_of_
     node.handle(Input::Node(NodeInput::Transfers(Some(transfers))));
     node.run_for(INTERVAL);
     assert_eq!(node.state(), VipState::Backup);
+}
+
+/// The first failed attempt of a lone node, whose guard answers as `reply` says.
+fn first_failure(reply: impl Fn(&Output) -> Option<Input>) -> Option<AttemptFailure> {
+    let TestNode {
+        mut core, mut now, ..
+    } = TestNode::new(None);
+    let end = now + Duration::from_secs(10);
+    while now < end {
+        now = now + STEP;
+        core.decide(now);
+        while let Some(output) = core.poll_output() {
+            if let Output::AttemptFailed { vip: VIP, failure } = output {
+                return Some(failure);
+            }
+            if let Some(input) = reply(&output) {
+                core.handle(input, now);
+            }
+        }
+    }
+    None
+}
+
+#[test]
+fn each_kind_of_failed_attempt_is_reported_with_its_reason() {
+    let with_reply_to_hold = |reply: Option<Input>| {
+        first_failure(|output| match output {
+            Output::Order(_, VipOrder::Hold { .. }) => reply.clone(),
+            _ => ideal_guard_reply(output),
+        })
+    };
+    let cause = Cause::AddressRefused;
+    assert_eq!(first_failure(ideal_guard_reply), None);
+    assert_eq!(
+        first_failure(|_| None),
+        Some(AttemptFailure::ProbeUnconfirmed)
+    );
+    assert_eq!(
+        with_reply_to_hold(None),
+        Some(AttemptFailure::HoldUnconfirmed)
+    );
+    assert_eq!(
+        with_reply_to_hold(Some(Input::Vip(VIP, VipInput::HoldLost { cause }))),
+        Some(AttemptFailure::HoldEnded(cause))
+    );
 }

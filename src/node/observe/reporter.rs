@@ -18,8 +18,8 @@ use crate::services::cuts::Cut;
 use crate::setup::Node;
 use chinthe_core::guard::{Report, VipOrder};
 use chinthe_core::{
-    Holders, MemberId, NodeObservation, Output, OverrideTarget, OverrideValue, Roster, Service,
-    Services, Time, Verdict, VipId, VipInstance, VipState, Vips,
+    AttemptFailure, Holders, MemberId, NodeObservation, Output, OverrideTarget, OverrideValue,
+    Roster, Service, Services, Time, Verdict, VipId, VipInstance, VipState, Vips,
 };
 use chinthe_privileged::clock;
 use chinthe_proxy::Proxy;
@@ -148,6 +148,9 @@ impl Reporter {
                 self.failovers
                     .record_transition(transition.clone(), &self.metrics, clock::now());
             }
+            Output::AttemptFailed { vip, failure } => {
+                self.log_failed_attempt(vip, failure, holders.vips);
+            }
             Output::Conflict { vip, by } => self.report_vip_conflict(vip, by, holders),
             Output::BackendChanged { backend, change } => {
                 self.report_backend_health_change(backend, change, services);
@@ -160,6 +163,29 @@ impl Reporter {
             } => self.measure_override_propagation(stamp, own),
             Output::OverrideExpired { ref target, value } => log_expiry(target, value),
             _ => {}
+        }
+    }
+
+    fn log_failed_attempt(&mut self, vip: VipId, failure: AttemptFailure, vips: &Vips) {
+        let (reason, cause) = match failure {
+            AttemptFailure::ProbeUnconfirmed => ("the guard has sent no probe in time", None),
+            AttemptFailure::HoldUnconfirmed => {
+                ("the guard has not added the addresses in time", None)
+            }
+            AttemptFailure::HoldEnded(cause) => (
+                "the guard could not hold the addresses",
+                Some(cause.as_str()),
+            ),
+        };
+        let kind = cause.unwrap_or(reason);
+        if let Some(suppressed) = self.throttle.admit_log_line("attempt", kind, clock::now()) {
+            let vip = vips.get(vip).map(VipInstance::name);
+            tracing::warn!(
+                vip,
+                cause,
+                suppressed,
+                "an attempt to take the VIP over has failed: {reason}"
+            );
         }
     }
 

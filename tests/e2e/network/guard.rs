@@ -5,13 +5,16 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{Sandbox, holds_within};
 use rustix::process::{Signal, kill_process};
 
-use crate::support::cluster::{self, Cluster, FAILOVER, VIP, has_vip, sum, transitions};
+use crate::support::cluster::{
+    self, Cluster, DEFAULT_CONFIG, FAILOVER, VIP, has_vip, sum, transitions,
+};
 use crate::support::harness::{Outcome, Test, test_fn};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_guard_that_hangs_is_replaced_and_the_vip_stays).long(),
     test_fn!(a_guard_that_is_killed_is_replaced_and_the_vip_stays),
     test_fn!(a_guard_of_a_backup_that_hangs_is_replaced).long(),
+    test_fn!(a_takeover_that_fails_at_a_frozen_guard_logs_its_reason),
     test_fn!(a_removed_address_is_restored_at_once_and_counted),
     test_fn!(a_node_whose_address_is_removed_repeatedly_hands_over).long(),
 ];
@@ -61,6 +64,32 @@ fn a_guard_that_is_killed_is_replaced_and_the_vip_stays(sandbox: Sandbox) -> Out
     cluster.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
     cluster.assert_one_answerer();
     Ok(())
+}
+
+fn a_takeover_that_fails_at_a_frozen_guard_logs_its_reason(sandbox: Sandbox) -> Outcome {
+    // The guard of a holder is replaced only after half of `hang_timeout`, so ha2 gets a VIP, too.
+    let file = format!(
+        "{DEFAULT_CONFIG}\n[[vip]]\nname = 'vi_2'\naddress = '192.168.56.70'\ninterface = 'eth1'\n\
+         priority = {{ ha1 = 100, ha2 = 101 }}\n"
+    );
+    let builder = cluster::with_file(sandbox, file).hang_timeout(Duration::from_secs(10));
+    let cluster = Cluster::of(builder)?;
+    let ha2 = cluster.node("ha2")?;
+    let is_logged = |words: [&str; 2]| {
+        let log = ha2.log_text();
+        log.lines()
+            .any(|line| words.iter().all(|word| line.contains(word)))
+    };
+    cluster.wait_for("ha2 to hold vi_2", || is_logged(["vip.acquired", "vi_2"]))?;
+
+    let guard = ha2.guard()?;
+    kill_process(guard, Signal::STOP)?;
+    cluster.node("ha1")?.kill9_daemon()?;
+    cluster.wait_for("the reason in the log", || {
+        is_logged(["has failed: the guard has sent no probe in time", "vi_1"])
+    })?;
+    kill_process(guard, Signal::CONT)?;
+    Ok(cluster.wait_for("ha2 to hold vi_1", || has_vip(ha2.machine()))?)
 }
 
 fn a_guard_of_a_backup_that_hangs_is_replaced(sandbox: Sandbox) -> Outcome {

@@ -119,6 +119,7 @@ impl World {
             | Output::CountBackendLoads
             | Output::ProbeConnections { .. } => {}
             Output::MemberRemoved { member } => self.forget_views(index, member),
+            Output::AttemptFailed { .. } => {}
             Output::Conflict { vip, by } => {
                 self.trace.note(now, || {
                     format!("n{} conflict with {by:?} over vip{}", index + 1, vip.0)
