@@ -174,3 +174,51 @@ fn clients(filter: &ClientFilter, proxy: &Proxy, node: &Node) -> Option<ClientLi
     });
     Some(ClientList::of_first(rows, ANSWERED_CLIENTS))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+
+    use super::*;
+    use crate::setup::example;
+    use chinthe_proxy::{Plan, Pool, PoolTarget, Pools, listen};
+
+    #[test]
+    fn the_new_connections_of_a_client_are_the_sum_of_all_workers() {
+        let (config, identity, _) = example::started(
+            "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+             backend = [{ name = 'b', address = '127.0.0.1:81' }]",
+        );
+        let service = &config.services[0];
+        let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        // Each worker has a port of its own, so that the test can choose the worker.
+        let listeners = [(); 2]
+            .map(|()| listen(any_port, 16, None, |socket, at| socket.bind(&at.into())).unwrap());
+        let addresses = (listeners.each_ref())
+            .map(|listener| listener.local_addr().unwrap().as_socket().unwrap());
+        let listeners = listeners.map(|listener| vec![(service.id, listener)]);
+        let (plan, settings) = (Plan::new(&config), config.proxy.clone());
+        let proxy = Proxy::start(plan, listeners.into(), 1, settings, |_| {}, |_| {}).unwrap();
+        let backend = TcpListener::bind(any_port).unwrap();
+        let target = PoolTarget::new(service.backends[0].id, backend.local_addr().unwrap(), 1);
+        let pool = Pool {
+            targets: vec![target],
+            ..Pool::default()
+        };
+        proxy.set_pools(Pools::from([(service.id, pool.into())]));
+
+        let _connections = [0, 0, 1].map(|worker| {
+            let client = TcpStream::connect(addresses[worker]).unwrap();
+            (client, backend.accept().unwrap())
+        });
+        let node = Node {
+            config: config.into(),
+            identity,
+            digest: String::new(),
+        };
+        let list = clients(&ClientFilter::default(), &proxy, &node).unwrap();
+        let counts: Vec<_> = list.clients.iter().map(|one| (one.open, one.new)).collect();
+        assert_eq!(counts, [(3, 3)]);
+        proxy.stop(Duration::ZERO);
+    }
+}

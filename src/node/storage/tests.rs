@@ -217,3 +217,32 @@ fn a_new_daemon_writes_only_when_the_old_one_has_ended() {
     woken.recv().unwrap();
     assert_eq!(durability(), Durability::Stored);
 }
+
+#[test]
+fn a_failed_write_of_the_overrides_is_repeated_without_a_further_change() {
+    let temporary = TempDir::new().unwrap();
+    let directory = directory_at(temporary.path());
+    // Each write begins with this file.
+    let obstacle = directory.file("tmp");
+    fs::create_dir(&obstacle).unwrap();
+    let (wake, woken) = mpsc::channel();
+    let wake = move || _ = wake.send(());
+    let (mut storage, last_write) =
+        Storage::start(directory.clone(), EventLog::default(), Vec::new(), wake).unwrap();
+    storage.begin();
+    storage.mark_overrides_outdated();
+    let revision = storage.store(&Overrides::default(), Time::ZERO);
+    woken.recv().unwrap();
+    assert!(matches!(
+        storage.durability(revision),
+        Durability::Failed(_)
+    ));
+
+    fs::remove_dir(obstacle).unwrap();
+    while storage.durability(revision) != Durability::Stored {
+        let repeated = woken.recv_timeout(Duration::from_secs(30));
+        repeated.expect("the write is repeated");
+    }
+    assert!(overrides::read(&directory).unwrap().is_some());
+    last_write.finish();
+}

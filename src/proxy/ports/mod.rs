@@ -354,3 +354,37 @@ impl Drop for Lease {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_that_the_backend_has_not_closed_is_used_again_only_after_it_has_expired() {
+        for (state, is_reused_soon) in [(PortState::TimeWait, true), (PortState::HalfClosed, false)]
+        {
+            // The pool has half of the range, which is one port.
+            let ports = Arc::new(SourcePorts::new(PortRange::parse("2000 2001", "")));
+            let backend = SocketAddr::from(([192, 0, 2, 1], 80));
+            let lease_at = |now| {
+                let request = Request {
+                    backend,
+                    destination: backend,
+                    open: 0,
+                    prefers_fresh: false,
+                    congestion_control: None,
+                    now,
+                };
+                ports.lease(&request, true).unwrap()
+            };
+            let lease = lease_at(now());
+            let port = lease.choice.port;
+            assert!(port.is_some());
+            ports.record_close(backend, Some(lease), state, now());
+
+            let port_after = |seconds| lease_at(now() + Duration::from_secs(seconds)).choice.port;
+            assert_eq!(port_after(2) == port, is_reused_soon, "{state:?}");
+            assert_eq!(port_after(70), port, "{state:?}");
+        }
+    }
+}

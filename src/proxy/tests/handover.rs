@@ -454,6 +454,33 @@ fn udp_sessions_keep_their_source_ports_and_lose_no_datagram() {
 }
 
 #[test]
+fn the_idle_time_of_a_moved_udp_session_counts_from_its_last_datagram() {
+    let [client, backend] = [(); 2].map(|()| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
+    backend.set_read_timeout(Some(LONG)).unwrap();
+    let setup = Setup {
+        is_udp: true,
+        ..Setup::default()
+    };
+    let pool = pool_of(backend.local_addr().unwrap());
+    let old = setup.clone().start(&[(pool.targets[0].address, 1)]);
+    let address = old.address;
+    let send = || {
+        client.send_to(b"?", address).unwrap();
+        backend.recv(&mut [0]).unwrap();
+    };
+    let session = |service: &Service| service.proxy.list_connections().recv().ok();
+    let pause = Duration::from_millis(100);
+    send();
+    wait_until(|| session(&old).is_some_and(|session| session.idle >= pause));
+    send();
+
+    let new = upgrade(old, &setup, &pool);
+    wait_until(|| session(&new).is_some());
+    let moved = session(&new).unwrap();
+    assert!(moved.age >= moved.idle + pause, "{moved:?}");
+}
+
+#[test]
 fn sockets_for_which_no_descriptor_is_free_arrive_later() {
     let this = "tests::handover::sockets_for_which_no_descriptor_is_free_arrive_later";
     in_own_process(this, || {

@@ -401,7 +401,21 @@ fn edit_offers_the_editor_again_keeps_the_text_and_undoes_no_other_change(
     )?;
     assert_has(&output, "another change was applied");
     assert_eq!(take_copy(&output)?, format!("{corrected}backup = true\n"));
-    assert_files(lab.nodes(), &of_colleague)
+    assert_files(lab.nodes(), &of_colleague)?;
+
+    // A change on another node alone counts, too, but only if it is newer than the editor's copy.
+    let ha2 = lab.node("ha2")?;
+    let on_ha2 = format!("echo '# A note.' >>{}", ha2.config().display());
+    // The time of a file is only as exact as the kernel's tick.
+    let output = edit(
+        &format!("sleep 0.1; {on_ha2}; echo 'backup = true' >>$1"),
+        "y",
+        1,
+    )?;
+    assert_has(&output, "another change was applied on `ha2`");
+    assert_eq!(file(ha2)?, format!("{of_colleague}# A note.\n"));
+    edit("echo 'backup = true' >>$1", "y", 0)?;
+    assert_files(lab.nodes(), &format!("{of_colleague}backup = true\n"))
 }
 
 fn a_refused_edit_in_place_is_a_problem_and_a_cluster_can_be_renamed(sandbox: Sandbox) -> Outcome {
