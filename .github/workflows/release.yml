@@ -26,7 +26,7 @@ jobs:
         run: |
           rustup toolchain install --profile minimal stable
           rustup default stable
-          sudo tests/install-packages dpkg-dev rpm buildah podman
+          sudo tests/scripts/install-packages dpkg-dev rpm buildah podman
       # Static, so that the packages also work on systems with an older glibc.
       - name: Build
         run: config/package/build deb rpm image

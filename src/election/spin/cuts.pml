@@ -1,5 +1,5 @@
 /* A Spin model of P4 with a majority while directions stay broken: R5, R6, R12 and R15 of ../PROTOCOL.md, for four
-   nodes. It has only claims and votes; model.pml has the probes and the guard. tests/model runs it with these options:
+   nodes. It has only claims and votes; model.pml has the probes and the guard. tests/scripts/model runs it with these options:
 
      PROMISE=P4 CUTS=2    this model: up to 2 directions between nodes lose all messages, for ever
      FAULTS=2             at most 2 other faults

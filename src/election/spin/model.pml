@@ -1,4 +1,4 @@
-/* A Spin model of ../PROTOCOL.md, for three nodes and one VIP. tests/model runs it with these options:
+/* A Spin model of ../PROTOCOL.md, for three nodes and one VIP. tests/scripts/model runs it with these options:
 
      PROMISE=P1    the promise to check, P1 to P4
      MAJORITY=1    quorum = "majority"

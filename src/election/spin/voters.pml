@@ -1,5 +1,5 @@
 /* A Spin model of P1 while the list of voters changes: R19 to R21 of ../../PROTOCOL.md. It has only the votes;
-   ../model.pml shows that a node answers no longer than its grants last. tests/model runs it with these options:
+   ../model.pml shows that a node answers no longer than its grants last. tests/scripts/model runs it with these options:
 
      PROMISE=P1 CHANGES=3    this model, with at most 3 reloads within one grant time
      WITHOUT=R20             the protocol without one rule, which has to break the promise

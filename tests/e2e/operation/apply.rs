@@ -1,4 +1,4 @@
-//! `chinthe apply` and `chinthe edit`. `tests/package` has the tests with the real sshd and sudo.
+//! `chinthe apply` and `chinthe edit`. `tests/scripts/package` has the tests with the real sshd and sudo.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -35,7 +35,7 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 const NEW_FILE: &str = "/run/new.toml";
-const TERMINAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/terminal");
+const TERMINAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts/terminal");
 const PASSWORD: &str = "open sesame";
 /// Each password that the stand-in for `sudo` has read, after the address of its machine.
 const ATTEMPTS: &str = "/run/ssh/attempts";

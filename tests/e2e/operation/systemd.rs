@@ -1,4 +1,4 @@
-//! The reports to systemd, received by a socket of the test. `tests/package` has the same under a
+//! The reports to systemd, received by a socket of the test. `tests/scripts/package` has the same under a
 //! real systemd.
 
 use std::fs;

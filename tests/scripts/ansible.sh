@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The tests of the Ansible role and of the RPM. tests/package reads this file, and has the machines.
+# The tests of the Ansible role and of the RPM. tests/scripts/package reads this file, and has the machines.
 #
 # Ansible runs beside the client, and reaches the nodes by ssh. ha1 has ufw and the Debian package, ha2 has firewalld and the RPM.
 
