@@ -18,13 +18,10 @@ mod broadcasts;
 mod cluster;
 mod contender;
 mod cost;
-#[path = "../proxy/current_haproxy.rs"]
-mod current_haproxy;
 mod fault;
 mod growth;
 mod init;
 mod largest;
-mod lateness;
 mod limits;
 mod load;
 mod options;
@@ -46,8 +43,9 @@ mod unfenced;
 use std::env;
 use std::process::ExitCode;
 
+use chinthe_shared::current_haproxy::prefer_current_haproxy;
+use chinthe_shared::lateness;
 use contender::CONTENDERS;
-use current_haproxy::prefer_current_haproxy;
 use fault::FAULTS;
 use options::{HELP, OURS, Options, Request, THEIRS};
 use record::{Phase, Report, Run};
@@ -69,7 +67,7 @@ fn main() -> ExitCode {
             return sweep::one([fault, contender, number, longest, before, after]);
         }
         [growth::ARGUMENT, contender, vips, backends, ..] => {
-            let haproxy = prefer_current_haproxy();
+            let haproxy = prefer_current_haproxy(env!("CARGO_TARGET_TMPDIR"));
             return exit(haproxy.and_then(|()| growth::one(contender, vips, backends)));
         }
         [largest::ARGUMENT, vips, backends] => return exit(largest::one(vips, backends)),
@@ -82,7 +80,7 @@ fn main() -> ExitCode {
     }
     match Request::read(arguments.into_iter()) {
         Ok(Request::Run(options)) => {
-            if let Err(error) = prefer_current_haproxy() {
+            if let Err(error) = prefer_current_haproxy(env!("CARGO_TARGET_TMPDIR")) {
                 return exit(Err(error));
             }
             let report = sweep::sweep(&options);

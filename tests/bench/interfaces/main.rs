@@ -10,12 +10,6 @@
     reason = "no node runs this code"
 )]
 
-#[path = "../proxy/current_haproxy.rs"]
-mod current_haproxy;
-#[path = "../proxy/process.rs"]
-#[allow(dead_code, reason = "the benchmark of the proxy uses the rest")]
-mod process;
-
 mod meter;
 mod ours;
 mod shape;
@@ -28,6 +22,7 @@ use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result};
 use chinthe_lab::enter;
+use chinthe_shared::{current_haproxy, process};
 use clap::Parser;
 use serde::{Deserialize, Serialize};
 
@@ -89,7 +84,7 @@ fn main() -> Result<ExitCode> {
         })?);
     }
 
-    current_haproxy::prefer_current_haproxy()?;
+    current_haproxy::prefer_current_haproxy(env!("CARGO_TARGET_TMPDIR"))?;
     let program = env::var_os("CHINTHE_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_chinthe").into());
     let previous = env::var_os("CHINTHE_PREVIOUS").filter(|_| !options.smoke);
     if previous.is_none() && !options.smoke {

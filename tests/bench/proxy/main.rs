@@ -17,25 +17,17 @@ mod clients;
 mod contenders;
 mod copy;
 mod costs;
-mod current_haproxy;
 mod instructions;
 mod kernel;
-#[path = "../failover/lateness.rs"]
-mod lateness;
 mod load;
 mod local_ports;
-#[path = "../../e2e/support/mixed_traffic.rs"]
-mod mixed_traffic;
 mod paths;
 mod picture;
-mod process;
 mod queue;
 mod report;
 mod scale;
 mod server_names;
 mod sustained;
-#[path = "../../e2e/support/tls.rs"]
-mod tls;
 mod udp;
 mod upgrade;
 
@@ -44,6 +36,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use chinthe_config::Transport;
+use chinthe_shared::{current_haproxy, lateness, mixed_traffic, process, tls};
 use clap::Parser;
 
 use contenders::{Contender, Running, wait_until_up};
@@ -233,7 +226,7 @@ fn main() -> Result<()> {
         || options.clients
         || options.costs);
     if has_peers {
-        current_haproxy::prefer_current_haproxy()?;
+        current_haproxy::prefer_current_haproxy(env!("CARGO_TARGET_TMPDIR"))?;
     }
     if options.sustained {
         return sustained::main(&options);

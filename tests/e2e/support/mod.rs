@@ -13,7 +13,6 @@ pub(crate) mod forwarded;
 pub(crate) mod guide;
 pub(crate) mod harness;
 pub(crate) mod host;
-pub(crate) mod mixed_traffic;
 pub(crate) mod nftables;
 pub(crate) mod problems;
 pub(crate) mod program;
@@ -28,4 +27,5 @@ pub(crate) mod session_process;
 pub(crate) mod shop;
 pub(crate) mod sniffer;
 pub(crate) mod ssh;
-pub(crate) mod tls;
+
+pub(crate) use chinthe_shared::{mixed_traffic, tls};

@@ -1,5 +1,4 @@
-//! Lasting connections of all kinds through the VIP, of which each byte is verified. The benchmark of
-//! upgrades uses this module, too.
+//! Lasting connections of all kinds through the VIP, of which each byte is verified.
 
 use std::io;
 use std::net::{Ipv4Addr, Shutdown};
@@ -21,13 +20,18 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a connection does until the end of the test. Each kind has a service of its own.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Kind {
+pub enum Kind {
+    /// An echo at the start, and one at the end.
     Idle,
+    /// An echo from time to time.
     Echo,
     /// An echo every millisecond.
     BusyEcho,
+    /// The client reads slowly.
     SlowDownload,
+    /// The client reads quickly.
     FastDownload,
+    /// The client sends.
     Upload,
     /// The client has ended its stream, and downloads.
     HalfClosed,
@@ -56,9 +60,10 @@ impl Kind {
 }
 
 /// The number of connections of each kind.
-pub(crate) type Mix = [(Kind, usize); 8];
+pub type Mix = [(Kind, usize); 8];
 
-pub(crate) const FEW: Mix = [
+/// A small number of each kind.
+pub const FEW: Mix = [
     (Kind::Idle, 300),
     (Kind::Echo, 10),
     (Kind::BusyEcho, 1),
@@ -86,7 +91,7 @@ const FAST_PAUSE: Duration = Duration::from_millis(if cfg!(debug_assertions) { 2
 
 /// What clients and backends share.
 #[derive(Default)]
-pub(crate) struct Traffic {
+pub struct Traffic {
     is_over: watch::Sender<bool>,
     /// The clients that have not finished.
     clients: AtomicUsize,
@@ -98,12 +103,12 @@ pub(crate) struct Traffic {
 
 impl Traffic {
     /// The services that the node's file needs.
-    pub(crate) fn services() -> String {
+    pub fn services() -> String {
         FEW.map(|(kind, _)| kind.service()).concat()
     }
 
     /// Starts the backends, and returns when the node has all clients.
-    pub(crate) fn start(lab: &Lab, mix: Mix) -> Result<Arc<Self>> {
+    pub fn start(lab: &Lab, mix: Mix) -> Result<Arc<Self>> {
         chinthe_proxy::raise_open_files_limit();
         let traffic = Arc::new(Self::default());
         for (kind, count) in mix {
@@ -252,7 +257,8 @@ impl Traffic {
         *longest = time.max(*longest);
     }
 
-    pub(crate) fn take_longest_echo(&self) -> Duration {
+    /// The longest time that an echo has taken since the last call.
+    pub fn take_longest_echo(&self) -> Duration {
         std::mem::take(&mut self.longest_echo.lock().expect("no panic"))
     }
 
@@ -262,7 +268,7 @@ impl Traffic {
     }
 
     /// Ends all connections, and checks that each byte has arrived.
-    pub(crate) fn finish(&self, lab: &Lab) -> Result<()> {
+    pub fn finish(&self, lab: &Lab) -> Result<()> {
         self.is_over.send_replace(true);
         let ended = lab.wait_for("the clients to finish", WAIT_TIMEOUT * 3, || {
             self.clients.load(SeqCst) == 0
@@ -294,7 +300,7 @@ fn run_in_thread(work: impl Future<Output = ()> + Send + 'static) -> io::Result<
 }
 
 /// Waits until ha1 counts the connections of `mix`, and the waiting ones among them.
-pub(crate) fn await_connections(lab: &Lab, mix: Mix) -> Result<()> {
+pub fn await_connections(lab: &Lab, mix: Mix) -> Result<()> {
     let ha1 = lab.node("ha1")?;
     for (kind, count) in mix {
         let waiting = if kind == Kind::Queued { count - 1 } else { 0 };

@@ -6,22 +6,20 @@ use std::process::Command;
 use anyhow::Result;
 
 /// Whether a command exists.
-pub(crate) fn is_installed(program: &str) -> bool {
+pub fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
 /// Puts Debian 13's `HAProxy` 3.0 first in `PATH`, and unpacks it into the build directory if it is
 /// missing there. If that fails, the installed haproxy stays. Call it before the first thread starts.
+/// `target_tmpdir` is `CARGO_TARGET_TMPDIR`, which cargo sets only for benchmarks and tests.
 #[allow(unsafe_code)]
-pub(crate) fn prefer_current_haproxy() -> Result<()> {
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("haproxy");
+pub fn prefer_current_haproxy(target_tmpdir: &str) -> Result<()> {
+    let directory = Path::new(target_tmpdir).with_file_name("haproxy");
     let may_install = std::env::var_os("CHINTHE_NO_INSTALL").is_none_or(|value| value != "1");
     if !directory.exists() && may_install && is_installed("apt-get") {
-        let script = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/tests/bench/proxy/fetch-haproxy"
-        );
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../bench/proxy/fetch-haproxy");
         Command::new(script).arg(&directory).status()?;
     }
     let before = std::env::var_os("PATH").unwrap_or_default();

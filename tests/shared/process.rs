@@ -15,11 +15,11 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 
 /// A process with its descendants.
 #[derive(Debug, Clone)]
-pub(crate) struct Family(Vec<u32>);
+pub struct Family(Vec<u32>);
 
 impl Family {
     /// The current processes.
-    pub(crate) fn of(parent: u32) -> Self {
+    pub fn of(parent: u32) -> Self {
         let mut all = vec![parent];
         let mut next = 0;
         while let Some(id) = all.get(next).copied() {
@@ -41,12 +41,12 @@ impl Family {
     }
 
     /// The CPU time so far. It doesn't depend on other programs.
-    pub(crate) fn cpu(&self) -> Result<Duration> {
+    pub fn cpu(&self) -> Result<Duration> {
         self.0.iter().map(|id| cpu_clock(*id)).sum()
     }
 
     /// The CPU time so far of each process that still runs.
-    pub(crate) fn cpu_by_process(&self) -> BTreeMap<u32, Duration> {
+    pub fn cpu_by_process(&self) -> BTreeMap<u32, Duration> {
         let times = self
             .0
             .iter()
@@ -55,7 +55,7 @@ impl Family {
     }
 
     /// The bytes that wait in the processes' pipes.
-    pub(crate) fn bytes_in_pipes(&self) -> u64 {
+    pub fn bytes_in_pipes(&self) -> u64 {
         let measure = |path: &Path| {
             let pipe = fs::metadata(path)
                 .ok()
@@ -76,7 +76,7 @@ impl Family {
     }
 
     /// The proportional memory (PSS) in bytes.
-    pub(crate) fn memory(&self) -> Result<u64> {
+    pub fn memory(&self) -> Result<u64> {
         let mut sum = 0;
         for id in &self.0 {
             let text = fs::read_to_string(format!("/proc/{id}/smaps_rollup"))?;
@@ -91,7 +91,7 @@ impl Family {
     }
 
     /// Counts the system calls by name while `deed` runs.
-    pub(crate) fn system_calls(
+    pub fn system_calls(
         &self,
         directory: &Path,
         deed: impl FnOnce() -> Result<()>,
@@ -138,7 +138,7 @@ impl Family {
 }
 
 /// Binds this thread and its children to one core, or to all with `None`.
-pub(crate) fn pin(core: Option<usize>) -> Result<()> {
+pub fn pin(core: Option<usize>) -> Result<()> {
     let mut set = CpuSet::new();
     match core {
         Some(core) => set.set(core),

@@ -5,7 +5,7 @@ use chinthe_lab::Lab;
 
 /// For each node and each bucket of its histogram: the upper bound in seconds, and how often the
 /// control loop's lateness was between it and the bound before.
-pub(crate) fn lateness(lab: &Lab) -> Result<Vec<(f64, u64)>> {
+pub fn lateness(lab: &Lab) -> Result<Vec<(f64, u64)>> {
     let mut buckets = Vec::new();
     for node in lab.nodes() {
         let mut below = 0;

@@ -17,15 +17,16 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 const NAME: &str = "www.example.test";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) type Stream = StreamOwned<ClientConnection, TcpStream>;
+/// A client's connection.
+pub type Stream = StreamOwned<ClientConnection, TcpStream>;
 
 /// Opens connections, each with a full handshake.
-pub(crate) struct Connector(Arc<ClientConfig>);
+pub struct Connector(Arc<ClientConfig>);
 
 impl Connector {
     /// Writes a new key (RSA, 2048 bits) and its certificate into one file.
     #[expect(deprecated, reason = "the tests need no post-quantum key exchange")]
-    pub(crate) fn with_new_certificate(file: &Path) -> Result<Self, Box<dyn Error + Send + Sync>> {
+    pub fn with_new_certificate(file: &Path) -> Result<Self, Box<dyn Error + Send + Sync>> {
         let request = format!(
             "req -x509 -newkey rsa:2048 -nodes -keyout - -subj /CN={NAME} \
              -addext subjectAltName=DNS:{NAME} -addext basicConstraints=CA:FALSE"
@@ -47,7 +48,7 @@ impl Connector {
     }
 
     /// Connects. The handshake follows with the first write.
-    pub(crate) fn connect(&self, server: SocketAddr) -> io::Result<Stream> {
+    pub fn connect(&self, server: SocketAddr) -> io::Result<Stream> {
         let socket = TcpStream::connect_timeout(&server, TIMEOUT)?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         socket.set_nodelay(true)?;
