@@ -121,6 +121,7 @@ impl World {
             Output::BackendSharesChanged
             | Output::CountBackendLoads
             | Output::ProbeConnections { .. } => {}
+            Output::AttemptFailed { .. } => {}
             Output::Conflict { vip, by } => {
                 self.trace.note(now, || {
                     format!("n{} conflict with {by:?} over vip{}", index + 1, vip.0)
