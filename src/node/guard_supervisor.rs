@@ -17,14 +17,13 @@ use chinthe_config::{
     ADDRESS_OWNER, Active, Announce, Config, Identity, Invisible, MAX_ROUTES, Route, Secret,
     ServedPorts, SharedPort, VipAddress,
 };
-use chinthe_core::GuardInput;
 use chinthe_core::guard::{
     GuardVip, InheritedVip, OptionalKernelFeature, Report, VipOrder, VipReport,
 };
 use chinthe_core::supervisor::{Supervisor, SupervisorAction};
 use chinthe_core::timing::Timing;
 use chinthe_core::{
-    Holders, Incarnation, Input, Mac, Members, Output, Time, VipId, VipInstance, Vips,
+    GuardInput, Holders, Incarnation, Input, Mac, Members, Time, VipId, VipInstance, Vips,
 };
 use chinthe_privileged::clock;
 use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Order, SpareTableOwner};
@@ -210,26 +209,6 @@ impl GuardSupervisor {
         (sealer, Input::Guard(GuardInput::Incarnation(incarnation)))
     }
 
-    /// Queues the order that an output of the core has for the guard, if any.
-    pub(super) fn handle_output(&mut self, output: &Output, vips: &Vips) {
-        match *output {
-            Output::Order(vip, order) => self.queue_vip_order(vip, order),
-            Output::CountConnections { vip, reset } => {
-                self.queue_vip_order(vip, VipOrder::Reset(reset));
-            }
-            Output::SharesChanged { vip } => {
-                if let Some(vip) = vips.get(vip) {
-                    self.queue_node_traffic_shares_order(vip);
-                }
-            }
-            Output::ResetClients(ref list) => self.queue_order(&Order::ResetClients(list.clone())),
-            Output::TryNeighbour { vip, address } => {
-                self.queue_order(&Order::TryNeighbour(vip, address));
-            }
-            _ => {}
-        }
-    }
-
     /// Queues an order about a VIP for the guard process. [`send_orders`](Self::send_orders) sends
     /// the queue.
     pub(super) fn queue_vip_order(&mut self, vip: VipId, order: VipOrder) {
@@ -243,7 +222,7 @@ impl GuardSupervisor {
 
     /// Queues an order with the proportions in which the guard process has to spread a VIP's new
     /// connections over the nodes.
-    fn queue_node_traffic_shares_order(&mut self, vip: &VipInstance) {
+    pub(super) fn queue_node_traffic_shares_order(&mut self, vip: &VipInstance) {
         self.queue_order(&Order::SetShares(vip.id(), vip.connection_shares().clone()));
     }
 

@@ -9,13 +9,12 @@ use crate::observe::Reporter;
 use crate::services::path_checks;
 use crate::setup::Node;
 use chinthe_config::{self as config, Config, Transport};
-use chinthe_core::HealthInput;
-use chinthe_core::PathInput;
-use chinthe_core::VipInput;
 use chinthe_core::notify::{NotifyRepetition, NotifySchedule};
+use chinthe_core::path_checks::PlannedPathCheck;
 use chinthe_core::{
-    AdminState, BackendId, CheckFailure, CheckId, Claimant, CommandFailure, Holders, Input,
-    NodeObservation, Output, Service, Services, Time, Transition, VipId, VipInstance, Vips,
+    AdminState, BackendId, CheckFailure, CheckId, CommandFailure, HealthInput, Holders, Input,
+    NodeObservation, PathInput, Service, Services, Time, Transition, VipId, VipInput, VipInstance,
+    Vips,
 };
 use chinthe_health::{
     AgentReport, Commands, HealthCheckResult, HealthChecks, HealthReport, LookupResult,
@@ -32,7 +31,7 @@ const LONGEST_JOB: Duration = Duration::from_secs(60);
 /// The control loop's handle for the `health` thread, which runs the health checks and the `notify`
 /// commands.
 pub(crate) struct HealthThread {
-    checks: HealthChecks,
+    pub(super) checks: HealthChecks,
     /// The backends with a new result since the last [`adapt_intervals`](Self::adapt_intervals).
     checked: BTreeSet<BackendId>,
     pub(super) notify: NotifySchedule,
@@ -71,31 +70,19 @@ impl HealthThread {
         }
     }
 
-    /// Carries out an output of the core, if it concerns a check or a `notify` command.
-    pub(super) fn handle_output(&mut self, output: &Output, node: &Node) {
-        match *output {
-            Output::CheckBackend { backend } => self.checks.check_now(backend),
-            Output::PauseHealthChecks { backend, pause } => self.checks.pause(backend, pause),
-            Output::SuspectPort { backend, address } => {
-                self.checks.report_closed_port(backend, address);
-            }
-            Output::RunCheck { check } => self.checks.run_now(check),
-            Output::CheckPaths(ref planned) => {
-                let checks = planned.iter().filter_map(|(number, check)| {
-                    Some((
-                        *number,
-                        path_checks::path_check_for_health_thread(check.clone(), &node.config)?,
-                    ))
-                });
-                self.checks.check_paths(checks.collect());
-            }
-            Output::Conflict {
-                vip,
-                by: Claimant::Member(_),
-            } => self.notify.record_conflict(vip, clock::now()),
-            Output::Transition(ref transition) => self.start_notify_commands(transition, node),
-            _ => {}
-        }
+    /// Runs exactly these path checks from now on.
+    pub(super) fn check_paths(
+        &mut self,
+        planned: BTreeMap<u64, PlannedPathCheck>,
+        config: &Config,
+    ) {
+        let checks = planned.into_iter().filter_map(|(number, check)| {
+            Some((
+                number,
+                path_checks::path_check_for_health_thread(check, config)?,
+            ))
+        });
+        self.checks.check_paths(checks.collect());
     }
 
     /// Returns the input for the core that follows from a report of the `health` thread.
@@ -193,7 +180,7 @@ impl HealthThread {
     }
 
     /// Starts the `notify` commands for a VIP's state transition. Does not wait for them.
-    fn start_notify_commands(&mut self, transition: &Transition, node: &Node) {
+    pub(super) fn start_notify_commands(&mut self, transition: &Transition, node: &Node) {
         self.notify_failures.remove(&transition.vip);
         if node
             .vip(transition.vip)

@@ -16,18 +16,18 @@
 //! | method | does |
 //! |---|---|
 //! | `handle_…report`, `poll` | takes an event, or does the work of a round; returns inputs for the core |
-//! | `handle_output` | carries out an output of the core, if it concerns the part |
 //! | `socket`, `deadline` | say when the loop has to wake for it |
 //! | `problems` | lists what is wrong with it |
 //! | `reload`, `save`, `restore` | follow a new configuration, or pass its state to a new daemon |
 //!
-//! `commands.rs`, `reload.rs` and `upgrade/` have the procedures that involve several parts.
+//! `outputs.rs` routes the core's outputs. `commands.rs`, `reload.rs` and `upgrade/` have the procedures that involve several parts.
 
 mod client_orders;
 mod commands;
 pub(crate) mod confirmations;
 pub(crate) mod health;
 pub(crate) mod network;
+mod outputs;
 mod overrides;
 mod own_address;
 mod reload;
@@ -159,7 +159,7 @@ impl Driver {
                 RoundStep::ReadPeers if ready.peers => self.read_peer_messages(),
                 RoundStep::ReadPeers => {}
                 RoundStep::ReadOthers => self.read_other_inputs(ready),
-                RoundStep::Output(output) => self.carry_out_output(output),
+                RoundStep::Output(output) => outputs::carry_out(&mut self, output),
                 RoundStep::SendOrders => self.send_orders(),
                 RoundStep::Guard(action) => self.carry_out_supervisor_action(action),
                 RoundStep::Report => {
@@ -434,7 +434,7 @@ impl Driver {
     /// so that new peers learn of this node at once.
     fn advertise_to_new_peers(&mut self) {
         let advertisement = self.core.build_extra_advertisement(clock::now());
-        self.carry_out_output(Output::Advertise(advertisement));
+        outputs::carry_out(self, Output::Advertise(advertisement));
     }
 
     fn poll_services(&mut self) {
@@ -562,34 +562,9 @@ impl Driver {
 
     fn carry_out_core_outputs(&mut self) {
         while let Some(output) = self.core.poll_output() {
-            self.carry_out_output(output);
+            outputs::carry_out(self, output);
         }
         self.guard.send_orders();
-    }
-
-    fn carry_out_output(&mut self, output: Output) {
-        let Self { core, node, .. } = self;
-        self.decisions.log_output(&output, names(core));
-        self.guard.handle_output(&output, core.vips());
-        self.services.handle_output(&output, node);
-        self.health.handle_output(&output, node);
-        self.report
-            .handle_output(&output, core.node(), core.holders(), core.services(), node);
-        if matches!(output, Output::OverridesChanged { .. }) {
-            self.storage.mark_overrides_outdated();
-        }
-        if let Output::Advertise(advertisement) = output {
-            let may_send_beacon = core.confirm_beacon_may_be_sent(clock::now());
-            self.network
-                .broadcast_advertisement(advertisement, may_send_beacon, &mut self.report);
-        } else if self.network.handle_output(
-            output,
-            core.members(),
-            core.roster(),
-            &mut self.report,
-        ) {
-            self.send_peer_addresses_to_guard();
-        }
     }
 
     /// Publishes this node's gossip values, log lines about changes, and the status snapshot. If

@@ -21,11 +21,9 @@ use crate::setup::Node;
 use chinthe_cluster::ClusterView;
 use chinthe_cluster::publish::keys;
 use chinthe_config::{Failure, MAX_NODES};
-use chinthe_core::NodeInput;
-use chinthe_core::PeerInput;
 use chinthe_core::{
-    Advertisement, Core, Incarnation, Input, Member, MemberId, Members, Message, Output, Override,
-    OverrideTarget, Overrides, Roster, Time,
+    Advertisement, Core, Incarnation, Input, Member, MemberId, Members, Message, NodeInput,
+    Override, OverrideTarget, Overrides, PeerInput, Roster, Time,
 };
 use chinthe_peers::gossip::{self, Gossip};
 use chinthe_peers::{self as peers, Peers, Received};
@@ -221,35 +219,6 @@ impl ClusterNetwork {
         (inputs, is_proven)
     }
 
-    /// Carries out an output of the core, if it concerns the other nodes. Returns whether the
-    /// recipients have changed.
-    pub(super) fn handle_output(
-        &mut self,
-        output: Output,
-        members: &Members,
-        roster: &Roster,
-        report: &mut Reporter,
-    ) -> bool {
-        self.view.handle_output(&output);
-        match output {
-            Output::Send { to, message } => self.send_to_member(to, message, members, report),
-            Output::PoolsChanged
-            | Output::CheckChanged { .. }
-            | Output::OverridesChanged { .. } => {
-                self.mark_gossip_values_outdated();
-            }
-            Output::MemberRemoved { member } => {
-                self.peers.remove_member(member);
-            }
-            Output::RosterChanged => {
-                self.mark_gossip_values_outdated();
-                return self.update_peer_recipient_addresses(roster);
-            }
-            _ => {}
-        }
-        false
-    }
-
     /// Does the work of one round, and returns the inputs for the core.
     pub(super) fn poll(&mut self, core: &Core) -> Vec<Input> {
         self.view.poll(core, clock::now(), wall_clock_unix_ms())
@@ -310,7 +279,7 @@ impl ClusterNetwork {
         failures.with([]).inc_by(self.peers.take_send_failures());
     }
 
-    fn send_to_member(
+    pub(super) fn send_to_member(
         &mut self,
         to: MemberId,
         mut message: Message,

@@ -12,7 +12,7 @@ use chinthe_proxy::{ConnectFailure, ProxyReport};
 use chinthe_report::telemetry::Event;
 
 impl Reporter {
-    pub(super) fn report_backend_health_change(
+    pub(crate) fn report_backend_health_change(
         &mut self,
         id: BackendId,
         change: VerdictChange,
@@ -207,7 +207,7 @@ impl Reporter {
 }
 
 /// Logs that a `[[check]]` is no longer in the state `from`.
-pub(super) fn log_check_change(id: CheckId, from: Verdict, services: &Services, config: &Config) {
+pub(crate) fn log_check_change(id: CheckId, from: Verdict, services: &Services, config: &Config) {
     let Some(check) = config.checks.iter().find(|check| check.id == id) else {
         return;
     };

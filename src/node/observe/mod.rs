@@ -13,4 +13,5 @@ mod status_tests;
 mod systemd;
 mod throttle;
 
-pub(crate) use self::reporter::{Reporter, SavedReporter};
+pub(crate) use self::backends::log_check_change;
+pub(crate) use self::reporter::{Reporter, SavedReporter, log_expiry};

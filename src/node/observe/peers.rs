@@ -102,7 +102,7 @@ impl Reporter {
     /// Records in the metrics how long an operator's override (such as a drain) that was set on
     /// another node took to arrive by gossip. Skipped while this node starts, because it then
     /// receives old overrides.
-    pub(super) fn measure_override_propagation(&self, stamp: OverrideStamp, own: NodeObservation) {
+    pub(crate) fn measure_override_propagation(&self, stamp: OverrideStamp, own: NodeObservation) {
         if stamp.writer != own.id && own.is_ready {
             let age = wall_clock_unix_ms().saturating_sub(stamp.milliseconds);
             self.metrics
@@ -113,7 +113,7 @@ impl Reporter {
         }
     }
 
-    pub(super) fn report_vip_conflict(
+    pub(crate) fn report_vip_conflict(
         &mut self,
         id: VipId,
         by: Claimant,

@@ -8,7 +8,6 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::backends::log_check_change;
 use super::failovers::FailoverReporter;
 use super::publisher::StatusPublisher;
 use super::systemd::SystemdNotifier;
@@ -16,10 +15,10 @@ use super::throttle::LogThrottle;
 use crate::cluster::link::Timeline;
 use crate::services::cuts::Cut;
 use crate::setup::Node;
-use chinthe_core::guard::{Report, VipOrder};
+use chinthe_core::guard::Report;
 use chinthe_core::{
-    AttemptFailure, Holders, MemberId, NodeObservation, Output, OverrideTarget, OverrideValue,
-    Roster, Service, Services, Time, Verdict, VipId, VipInstance, VipState, Vips,
+    AttemptFailure, Holders, MemberId, NodeObservation, OverrideTarget, OverrideValue, Roster,
+    Service, Services, Time, Transition, Verdict, VipId, VipInstance, Vips,
 };
 use chinthe_privileged::clock;
 use chinthe_proxy::Proxy;
@@ -125,48 +124,14 @@ impl Reporter {
         }
     }
 
-    /// Reports an output of the core, if operators should see it.
-    pub(crate) fn handle_output(
-        &mut self,
-        output: &Output,
-        own: NodeObservation,
-        holders: Holders<'_>,
-        services: &Services,
-        node: &Node,
-    ) {
-        match *output {
-            Output::Order(id, VipOrder::Release { .. })
-                if holders
-                    .vips
-                    .get(id)
-                    .is_some_and(|vip| vip.state() == VipState::Active) =>
-            {
-                self.failovers.record_release_order(id, clock::now());
-            }
-            Output::Transition(ref transition) => {
-                self.status.record_news();
-                self.failovers
-                    .record_transition(transition.clone(), &self.metrics, clock::now());
-            }
-            Output::AttemptFailed { vip, failure } => {
-                self.log_failed_attempt(vip, failure, holders.vips);
-            }
-            Output::Conflict { vip, by } => self.report_vip_conflict(vip, by, holders),
-            Output::BackendChanged { backend, change } => {
-                self.report_backend_health_change(backend, change, services);
-            }
-            Output::CheckChanged { check, change } => {
-                log_check_change(check, change.from, services, &node.config);
-            }
-            Output::OverridesChanged {
-                command: Some(stamp),
-            } => self.measure_override_propagation(stamp, own),
-            Output::OverrideExpired { ref target, value } => log_expiry(target, value),
-            _ => {}
-        }
+    /// Reports a change of a VIP's state on this node.
+    pub(crate) fn report_transition(&mut self, transition: Transition) {
+        self.status.record_news();
+        (self.failovers).record_transition(transition, &self.metrics, clock::now());
     }
 
-    fn log_failed_attempt(&mut self, vip: VipId, failure: AttemptFailure, vips: &Vips) {
+    /// Logs why this node has not got a VIP that it has tried to take.
+    pub(crate) fn log_failed_attempt(&mut self, vip: VipId, failure: AttemptFailure, vips: &Vips) {
         let (reason, cause) = match failure {
             AttemptFailure::ProbeUnconfirmed => ("the guard has sent no probe in time", None),
             AttemptFailure::HoldUnconfirmed => {
@@ -343,7 +308,8 @@ impl Reporter {
     }
 }
 
-fn log_expiry(target: &OverrideTarget, value: OverrideValue) {
+/// Logs that the time of an override is over.
+pub(crate) fn log_expiry(target: &OverrideTarget, value: OverrideValue) {
     if let OverrideTarget::Client { network, service } = target {
         return Event::ClientUnblocked {
             client: &network_text(network),

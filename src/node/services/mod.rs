@@ -29,7 +29,7 @@ use crate::upgrade::IncomingConnections;
 use chinthe_config::{Forward, Transport};
 use chinthe_core::guard::{Report, VipReport};
 use chinthe_core::{
-    self as core, BackendShares, HealthInput, Input, Output, ServiceId, Time, VipId, VipInput,
+    self as core, BackendShares, DrainLimit, HealthInput, Input, ServiceId, Time, VipId, VipInput,
 };
 use chinthe_privileged::clock;
 use chinthe_privileged::forwarding::ForwarderReport;
@@ -76,7 +76,7 @@ pub(crate) struct Services {
     pub(crate) has_outdated_shares: bool,
     /// Whether the core has asked for the number of clients at each backend, and still waits for
     /// the reply, [`Input::BackendLoads`].
-    owes_loads: bool,
+    pub(crate) owes_loads: bool,
 }
 
 /// An unfinished count of the open connections to one VIP.
@@ -116,37 +116,20 @@ impl Services {
         }
     }
 
-    /// Carries out an output of the core, if it concerns the clients' connections.
-    pub(crate) fn handle_output(&mut self, output: &Output, node: &Node) {
-        match *output {
-            Output::CountConnections { vip, .. } => {
-                self.start_counting_connections(vip, &node.addresses_of_vip(vip));
-            }
-            Output::CutConnections { vip, service } => {
-                self.abandon_connections(service, &node.addresses_of_vip(vip));
-            }
-            Output::DrainingOver {
-                vip,
-                service: Some(service),
-                limit,
-            } => {
-                let count = self.abandon_connections(Some(service), &node.addresses_of_vip(vip));
-                self.cuts.await_proxy(vip, service, limit, count);
-            }
-            Output::DrainingOver { vip, limit, .. } => self.cuts.await_guard(vip, limit),
-            Output::PoolsChanged => self.has_outdated_pools = true,
-            Output::BackendSharesChanged => self.has_outdated_shares = true,
-            Output::CountBackendLoads => self.owes_loads = true,
-            Output::ProbeConnections {
-                backend,
-                ref except,
-            } => {
-                let except = except.iter().flat_map(|vip| node.addresses_of_vip(*vip));
-                self.proxy
-                    .probe_connections(backend, &except.collect::<Vec<_>>());
-            }
-            _ => {}
-        }
+    /// Cuts and counts the connections at a VIP whose time for draining is over: those of one `service`.
+    /// The guard cuts those at `local_ports`, for which that is `None`.
+    pub(crate) fn end_draining(
+        &mut self,
+        vip: VipId,
+        service: Option<ServiceId>,
+        limit: DrainLimit,
+        node: &Node,
+    ) {
+        let Some(id) = service else {
+            return self.cuts.await_guard(vip, limit);
+        };
+        let count = self.abandon_connections(service, &node.addresses_of_vip(vip));
+        self.cuts.await_proxy(vip, id, limit, count);
     }
 
     /// Records a report of the guard, if it concerns the clients' connections.
@@ -430,7 +413,7 @@ impl Services {
 
     /// Starts to count the open connections whose destination is one of the `addresses` of a VIP.
     /// `take_finished_connection_counts` returns the result.
-    fn start_counting_connections(&mut self, vip: VipId, addresses: &[IpAddr]) {
+    pub(crate) fn start_counting_connections(&mut self, vip: VipId, addresses: &[IpAddr]) {
         let count = PendingCount {
             of_proxy: self.proxy.count_connections(addresses),
             local: None,
