@@ -23,6 +23,7 @@
 //! | `changes` | the digest, and the difference between two configurations |
 //! | `documentation` | the example file, the reference and the JSON schema |
 //! | `host` | all that reads the host: files, the secret, the node's identity, interfaces |
+//! | `settings` | the part of the configuration that the core needs |
 
 #[cfg(test)]
 #[path = "../../tests/unit/skip.rs"]
@@ -43,6 +44,8 @@ mod changes;
 mod documentation;
 
 mod host;
+
+mod settings;
 
 pub use chinthe_model::{Balance, ProxyHeader};
 pub use ipnet::IpNet;
@@ -78,6 +81,7 @@ pub use self::model::{
     name_keys_for,
 };
 pub use self::resolve::parse;
+pub use self::settings::{configured_voters, core_settings, path_check_settings};
 
 /// The configuration file of a command without `--config`.
 pub const CONFIG_FILE: &str = "/etc/chinthe/chinthe.toml";

@@ -40,7 +40,7 @@ pub(super) fn read_values(text: &str) {
             .map(|(key, value)| (key.into(), value.into()))
             .collect(),
     );
-    let _ = chinthe_node::parse_problems(&entry.values);
+    let _ = chinthe_report::exchange::parse_problems(&entry.values);
     let advertisement = example_core(2).build_extra_advertisement(START);
     let name = advertisement.name.clone();
     let mut core = example_core(1);

@@ -14,7 +14,6 @@ use chinthe_config::{self as config, Config, Identity};
 use chinthe_core::{CheckSettings, Core, Incarnation, Mac, MemberId, Time, Tracked, Weight};
 use chinthe_health as health;
 use chinthe_import as import;
-use chinthe_node as node;
 use chinthe_peers as peers;
 use chinthe_privileged::forwarding;
 use chinthe_report::admin;
@@ -197,7 +196,7 @@ fn example_core(number: u8) -> Core {
         name: format!("ha{number}"),
         address: Ipv4Addr::new(192, 168, 56, 20 + number).into(),
     };
-    let mut settings = node::core_settings(&EXAMPLE, &identity, &[0; 32]);
+    let mut settings = config::core_settings(&EXAMPLE, &identity, &[0; 32]);
     settings.checks.push(CheckSettings {
         id: inputs::CHECK,
         rise: 1,

@@ -19,14 +19,16 @@
 //!
 //! | module | has |
 //! |---|---|
-//! | `setup` | validation of the files, the core's settings, how listeners are opened |
+//! | `setup` | validation of the files, and how listeners are opened |
 //! | `upgrade` | the exchange between an old and a new daemon |
 //! | `guard_supervisor` | the connection to the guard |
-//! | `cluster` | the values in gossip, the scrape targets, the migration from keepalived |
+//! | `wall_clock` | the wall clock in advertisements, and its steps |
+//! | `roster` | the scrape targets, and the checks of `forget` |
+//! | `adoption` | the migration from keepalived |
+//! | `link` | the task that runs the endpoint of `chinthe_cluster` |
 //! | [`reload`] | the input and output of a reload, and the trial of a file for `apply` and `doctor` |
 //! | `storage` | the state directory |
 //! | `services` | the proxy's listeners, the forwarder, path checks, draining |
-//! | `observe` | the log lines, counters and snapshots of the control loop; the timeline |
 //! | `clients` | the questions about clients to all nodes, and their answers |
 //! | `background` | the thread for admin server, signals and the task of `reload`; the inbox of the control loop |
 //! | `driver` | the control loop |
@@ -38,15 +40,19 @@ mod upgrade;
 
 mod guard_supervisor;
 
-mod cluster;
+mod wall_clock;
+
+mod roster;
+
+mod adoption;
+
+mod link;
 
 pub mod reload;
 
 mod storage;
 
 mod services;
-
-mod observe;
 
 mod clients;
 
@@ -56,9 +62,7 @@ mod driver;
 
 mod start;
 
-pub use self::cluster::problems::parse_problems;
 pub use self::setup::errors::RunError;
 pub use self::setup::kernel::KernelFeature;
-pub use self::setup::settings::core_settings;
 pub use self::setup::vrf::check_outside_vrf;
 pub use self::start::{RunOptions, run};

@@ -10,3 +10,7 @@ pub mod telemetry;
 pub mod admin;
 
 pub mod observe;
+
+pub mod exchange;
+
+pub mod reporter;

@@ -9,9 +9,8 @@ use tokio::sync::{oneshot, watch};
 
 use crate::background::inbox::{DriverNotification, InboxSender};
 use crate::clients::ClusterClients;
-use crate::cluster::roster::scrape_targets;
-use crate::observe::observer::StatusObserver;
 use crate::reload::{LoopRequest, ReloadRequest, ReloadRequestSender};
+use crate::roster::scrape_targets;
 use crate::upgrade::Requester;
 use chinthe_config::{Access, ErrorReport};
 use chinthe_core::OverrideTarget;
@@ -22,8 +21,10 @@ use chinthe_report::admin::{
     OverrideResult, OverrideSetting, ReloadResult, ReloadScope, RequestCounts,
 };
 use chinthe_report::observe::{list_overrides, member_statuses};
-use chinthe_report::status::Snapshot;
-use chinthe_report::status::{ClientFilter, ClientList, ConnectionList, Member, Status, Summary};
+use chinthe_report::reporter::StatusObserver;
+use chinthe_report::status::{
+    ClientFilter, ClientList, ConnectionList, Member, Snapshot, Status, Summary,
+};
 use chinthe_report::telemetry::{
     DaemonCounters, Event, MetricsFormat, TAKEOVER_EVENTS, Tracing, log,
 };

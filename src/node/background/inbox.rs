@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
-use crate::cluster::link::LinkReport;
+use crate::link::LinkReport;
 use crate::reload::LoopRequest;
 use chinthe_config::ErrorReport;
 use chinthe_core::{BackendId, VipId};

@@ -20,12 +20,12 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::background::inbox::{DriverNotification, InboxSender};
-use crate::observe::observer::StatusObserver;
 use crate::reload::{ReloadRequest, ReloadRequestSender, ReloadTask};
 use crate::upgrade::Requester;
 use chinthe_config::{Config, Endpoint};
 use chinthe_privileged::launcher::Signals;
 use chinthe_report::admin::{self, ReloadScope};
+use chinthe_report::reporter::StatusObserver;
 use chinthe_report::status::Summary;
 
 /// How often the host names in `cluster.seeds` are resolved again, because their addresses can

@@ -10,14 +10,13 @@ use jiff::Timestamp;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use self::answers::{Answer, Question};
-use crate::cluster::connections;
-use crate::cluster::link::ClusterLink;
-use crate::observe::observer::StatusObserver;
-use crate::observe::publisher::Published;
+use crate::link::ClusterLink;
 use crate::setup::errors::find_name;
 use chinthe_cluster::{NoAnswer, Subject};
 use chinthe_config::{Config, Failure, IpNet, Service, is_admitted};
 use chinthe_report::admin::{Listed, OverrideRefused, QUESTION_TIMEOUT, network_text};
+use chinthe_report::exchange::connections;
+use chinthe_report::reporter::{Published, StatusObserver};
 use chinthe_report::status::{
     ClientFilter, ClientList, ConnectionList, MissingNode, list, peer_from_config_entry,
 };
@@ -77,8 +76,10 @@ impl ClusterClients {
             }
         }
         for missing in &replies.missing {
-            let counts =
-                connections::of_running_members(&latest.gossip, &latest.snapshot.core.cluster);
+            let counts = connections::of_running_members(
+                &latest.snapshot.others.directory,
+                &latest.snapshot.core.cluster,
+            );
             let services = latest.snapshot.node.config.services.iter();
             let selected = services.filter(|service| filter.has_service(&service.name));
             let open = selected

@@ -3,7 +3,7 @@
 use tokio::sync::oneshot;
 
 use super::{Driver, client_orders, overrides};
-use crate::cluster::roster;
+use crate::roster;
 use chinthe_config::{ErrorReport, Failure, duration_text};
 use chinthe_core::{Input, NodeInput, OverrideStamp, OverrideTarget};
 use chinthe_privileged::clock;

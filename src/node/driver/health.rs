@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::observe::Reporter;
 use crate::services::path_checks;
 use crate::setup::Node;
 use chinthe_config::{self as config, Config, Transport};
@@ -22,6 +21,7 @@ use chinthe_health::{
 };
 use chinthe_privileged::clock;
 use chinthe_proxy::{ConnectFailure, ProxyReport};
+use chinthe_report::reporter::Reporter;
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::Event;
 

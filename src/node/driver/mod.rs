@@ -43,20 +43,15 @@ use self::confirmations::PendingCommands;
 use self::health::HealthThread;
 use self::network::ClusterNetwork;
 use self::upgrade::Inheritance;
+use crate::adoption::KeepalivedAdoption;
 use crate::background::inbox::{DriverInbox, DriverNotification};
-use crate::cluster::adoption::KeepalivedAdoption;
-use crate::cluster::clock_offsets::{ClockStepWatch, wall_clock_unix_ms};
-use crate::cluster::connections;
-use crate::cluster::problems;
 use crate::guard_supervisor::GuardSupervisor;
-use crate::observe::Reporter;
-use crate::observe::decision_log::{DecisionLog, Names};
-use crate::observe::publisher::Published;
 use crate::services::Services;
 use crate::services::decisions::Decisions;
 use crate::setup::Node;
 use crate::storage::Storage;
 use crate::upgrade::{AdminListeners, IncomingConnections, ReplacedDaemon, UpgradeAttempt};
+use crate::wall_clock::ClockStepWatch;
 use chinthe_config::Failure;
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
 use chinthe_core::round::{ControlLoopRound, RoundStep};
@@ -65,6 +60,8 @@ use chinthe_core::{Core, Input, NodeInput, Output, ProbeMethod, Time};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::Forwarded;
+use chinthe_report::exchange::{connections, problems_of_tables, wall_clock_unix_ms};
+use chinthe_report::reporter::{DecisionLog, Names, Published, Reporter};
 use chinthe_report::status::{Snapshot, VipFacts};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::seal::Channel;
@@ -641,7 +638,7 @@ impl Driver {
             .problems(core.services(), main_source, now)
             .chain(guard.problems(core.vips()))
             .chain(self.storage.problems(now))
-            .chain(problems::of_tables(view, core.members()))
+            .chain(problems_of_tables(view, core.members()))
             .chain(self.health.problems(core.vips()))
             .chain(self.health.file_problems(&self.node.config, now));
         let snapshot = Snapshot {
@@ -667,7 +664,6 @@ impl Driver {
         report.status.publish(Published {
             snapshot,
             metrics: Arc::clone(&report.metrics),
-            gossip: Arc::clone(view.directory()),
         });
     }
 

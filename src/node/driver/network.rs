@@ -11,13 +11,11 @@ use tokio::sync::watch;
 
 use super::own_address::{OwnAddress, addresses_of_seed};
 use crate::background::{SeedName, seed_host_names};
-use crate::cluster::clock_offsets::{stamp_with_wall_clock, wall_clock_unix_ms};
-use crate::cluster::link::{LinkControl, LinkReport};
-use crate::cluster::problems::parse_problems;
-use crate::cluster::roster::own_admin_address;
-use crate::observe::Reporter;
+use crate::link::{LinkControl, LinkReport};
+use crate::roster::own_admin_address;
 use crate::services::forwarding::KernelForwarding;
 use crate::setup::Node;
+use crate::wall_clock::stamp_with_wall_clock;
 use chinthe_cluster::ClusterView;
 use chinthe_cluster::publish::keys;
 use chinthe_config::{Failure, MAX_NODES};
@@ -28,6 +26,8 @@ use chinthe_core::{
 use chinthe_peers::gossip::{self, Gossip};
 use chinthe_peers::{self as peers, Peers, Received};
 use chinthe_privileged::clock;
+use chinthe_report::exchange::{update_member_values, wall_clock_unix_ms};
+use chinthe_report::reporter::Reporter;
 use chinthe_report::status::MemberValues;
 use chinthe_report::telemetry::Event;
 use chinthe_wire::seal::{Channel, Keyring, Reject, SavedEnvelope};
@@ -51,7 +51,6 @@ pub(crate) struct ClusterNetwork {
     pub(super) view: ClusterView,
     /// The reported part of `view`.
     pub(super) others: MemberValues,
-    has_other_values: bool,
     /// Passes the host names in `cluster.seeds` to the background thread, which resolves them.
     pub(crate) seed_names: watch::Sender<Vec<SeedName>>,
     own_address: OwnAddress,
@@ -98,7 +97,6 @@ impl ClusterNetwork {
             link,
             view: ClusterView::new(member_id, wall_clock_unix_ms()),
             others: MemberValues::default(),
-            has_other_values: false,
             seed_names: watch::Sender::new(seed_host_names(&node.config)),
             own_address: OwnAddress::new(is_name_chosen),
             published_revision: None,
@@ -247,22 +245,7 @@ impl ClusterNetwork {
         if self.view.update_passed_on_several(core, now) {
             self.mark_gossip_values_outdated();
         }
-        let others = &mut self.others;
-        others.check_results.clone_from(self.view.check_results());
-        others
-            .passed_on_several
-            .clone_from(self.view.passed_on_several());
-        if std::mem::take(&mut self.has_other_values) {
-            (others.problems, others.secret_ids) = Default::default();
-            let members = self.view.directory().members.iter();
-            for (name, entry) in members.filter(|(_, entry)| !entry.has_left()) {
-                let secret_ids = keys::SECRETS.read(&entry.values).unwrap_or_default();
-                others.secret_ids.insert(name.clone(), secret_ids);
-                others
-                    .problems
-                    .insert(name.clone(), parse_problems(&entry.values));
-            }
-        }
+        update_member_values(&mut self.others, &self.view);
     }
 
     pub(super) fn broadcast_advertisement(
@@ -337,7 +320,6 @@ impl ClusterNetwork {
         match news {
             gossip::Report::Directory(directory) => {
                 self.view.set_directory(directory);
-                self.has_other_values = true;
             }
             // These go straight to the endpoint.
             gossip::Report::Message { .. } => {}

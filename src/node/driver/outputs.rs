@@ -1,11 +1,11 @@
 //! Which part carries out each output of the core.
 
 use super::{Driver, names};
-use crate::observe::{log_check_change, log_expiry};
 use chinthe_core::guard::VipOrder;
 use chinthe_core::{Claimant, Output, VipState};
 use chinthe_privileged::clock;
 use chinthe_privileged::guard::Order;
+use chinthe_report::reporter::{log_check_change, log_expiry};
 
 /// The `match` has no wildcard, so a new output can't be forgotten.
 pub(super) fn carry_out(driver: &mut Driver, output: Output) {

@@ -1,7 +1,7 @@
 //! The validation and creation of the overrides that an operator sets on this node. An override is
 //! a manual setting such as the drain of a backend or node, or the move of a VIP.
 
-use crate::cluster::clock_offsets::wall_clock_unix_ms;
+use chinthe_report::exchange::wall_clock_unix_ms;
 
 use crate::setup::Node;
 use crate::setup::errors::find_name;

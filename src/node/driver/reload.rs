@@ -9,10 +9,9 @@ use crate::reload::{
 };
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, OpenedListeners};
-use crate::setup::settings::core_settings;
 use crate::setup::validation::{ValidatedConfig, running_node_facts};
 use crate::upgrade::{NewDaemonReason, Requester};
-use chinthe_config::{self as config, ErrorReport, Failure, Secret};
+use chinthe_config::{self as config, ErrorReport, Failure, Secret, core_settings};
 use chinthe_core::{Input, NodeInput};
 use chinthe_privileged::clock;
 use chinthe_reload::{Baseline, FileVerdict, RunningVoters};

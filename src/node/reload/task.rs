@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::requests::{ControlLoop, LoopRequest, ReloadRequest};
 use super::trial::find_clients;
 use super::worker::{Job, Reply, TrialResult, TriedFiles, Worker, requester_with_warnings};
-use crate::cluster::link::{ClusterLink, Question};
+use crate::link::{ClusterLink, Question};
 use crate::upgrade::{NewDaemonReason, Requester};
 use chinthe_cluster::Subject;
 use chinthe_config::{ErrorReport, Failure};

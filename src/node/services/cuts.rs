@@ -5,14 +5,7 @@ use std::collections::BTreeMap;
 use chinthe_core::guard::VipReport;
 use chinthe_core::{DrainLimit, ServiceId, VipId};
 use chinthe_proxy::ConnectionCount;
-
-/// The connections of one service, or else those at `local_ports`, that were reset together.
-pub(crate) struct Cut {
-    pub(crate) vip: VipId,
-    pub(crate) service: Option<ServiceId>,
-    pub(crate) limit: DrainLimit,
-    pub(crate) connections: u64,
-}
+use chinthe_report::reporter::Cut;
 
 /// The cuts that are ordered, and not reported yet.
 #[derive(Default)]

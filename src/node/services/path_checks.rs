@@ -11,8 +11,7 @@ use super::decisions::Decisions;
 use super::forwarding::KernelForwarding;
 use super::ports::{ListenerLoadSample, PortLoadWatch};
 use crate::setup::Node;
-use crate::setup::settings::path_check_settings;
-use chinthe_config::{self as config, Active, Announce, Config};
+use chinthe_config::{self as config, Active, Announce, Config, path_check_settings};
 use chinthe_core::path_checks::{
     ClientActivity, Host, PathCheckOutcome, PathCheckResults, PathToCheck, PlannedPathCheck,
     Source, Way, port_id_at_node,

@@ -4,8 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::setup::example;
-use crate::setup::settings::core_settings;
-use chinthe_config::Config;
+use chinthe_config::{Config, core_settings};
 use chinthe_core::{
     AdminState, AgentAdvice, BackendLoads, Core, EndpointId, HealthInput, Input, MemberId, Output,
     Override, OverrideStamp, OverrideTarget, OverrideValue, ResolvedAddress, Time,

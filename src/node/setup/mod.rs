@@ -8,7 +8,6 @@ pub(crate) mod instance;
 pub(crate) mod kernel;
 pub(crate) mod listeners;
 pub(crate) mod ports;
-pub(crate) mod settings;
 pub(crate) mod validation;
 pub(crate) mod vrf;
 

@@ -12,21 +12,17 @@ use std::{fs, io};
 use tokio::sync::watch;
 
 use self::prepare::{PreparedStart, drop_privileges_error, open_sockets_and_start_guard};
+use crate::adoption::KeepalivedAdoption;
 use crate::background::admin_daemon::AdminDaemon;
 use crate::background::inbox::{DriverNotification, driver_inbox_channel};
 use crate::background::{BackgroundTaskInputs, BackgroundThread};
 use crate::clients::ClusterClients;
-use crate::cluster::adoption::KeepalivedAdoption;
-use crate::cluster::clock_offsets::{ClockStepWatch, wall_clock_unix_ms};
-use crate::cluster::link;
 use crate::driver::confirmations::PendingCommands;
 use crate::driver::health::HealthThread;
 use crate::driver::network::ClusterNetwork;
 use crate::driver::upgrade::Inheritance;
 use crate::driver::{Driver, DriverExit};
-use crate::observe::Reporter;
-use crate::observe::decision_log::DecisionLog;
-use crate::observe::observer::StatusObserver;
+use crate::link;
 use crate::reload::{ControlLoop, ReloadTask, reload_request_channel};
 use crate::services::forwarding::KernelForwarding;
 use crate::services::listeners::ProxyListeners;
@@ -39,6 +35,7 @@ use crate::storage::{LastWrite, StateDirectory, Storage, StoredState};
 use crate::upgrade::{
     self, IncomingConnections, InheritedFromOldDaemon, UpgradeLink, UpgradeMessage,
 };
+use crate::wall_clock::ClockStepWatch;
 use chinthe_config::identity::{Host as _, ThisHost};
 use chinthe_config::{self as config, Failure};
 use chinthe_core::round::ControlLoopRound;
@@ -49,6 +46,8 @@ use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{self, Launcher};
 use chinthe_proxy::{Plan, Proxy, count_workers};
 use chinthe_report::admin;
+use chinthe_report::exchange::wall_clock_unix_ms;
+use chinthe_report::reporter::{DecisionLog, Reporter, StatusObserver};
 use chinthe_report::telemetry::{self, Event, Metrics, log};
 
 /// How long a stopping node waits for its open client connections to end, after it has handed over

@@ -24,9 +24,9 @@ use tokio::sync::{oneshot, watch};
 pub(crate) use self::directory::StateDirectory;
 
 use self::writer::{DiskState, OverridesToWrite, Writer};
-use crate::cluster::clock_offsets::wall_clock_unix_ms;
 use chinthe_core::{Overrides, StoredOverrides, Time};
 use chinthe_report::admin::EventLog;
+use chinthe_report::exchange::wall_clock_unix_ms;
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::{Event, Record};
 

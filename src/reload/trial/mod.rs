@@ -48,7 +48,7 @@ pub use self::forecast::{Finding, Forecast};
 pub use self::ports::{Ports, listen_addresses_overlap};
 pub use self::prediction::{ForeignAddressOwner, UsedAddresses};
 pub use self::verdict::judge_forecasts;
-pub use self::voters::{RunningVoters, configured_voters};
+pub use self::voters::RunningVoters;
 
 /// The most new VIP addresses that a trial probes. Each takes a thread, and one of the 1,024 entries
 /// of the neighbour table.

@@ -5,17 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use chinthe_config::configured_voters;
 use chinthe_config::{Config, Failure, list};
 use chinthe_election::quorum::{KnownVoterLists, VoterChangeError};
-use chinthe_model::{MemberId, Voters};
+use chinthe_model::MemberId;
 use chinthe_wire::member_id;
-
-/// The nodes that vote on which node holds a VIP: all of `cluster.nodes`. `None` unless the
-/// configuration has `quorum = "majority"`.
-pub fn configured_voters(config: &Config) -> Option<Voters> {
-    let ids = config.cluster.nodes.keys().map(|name| member_id(name));
-    config.cluster.needs_majority.then(|| ids.collect())
-}
 
 /// The voting nodes (`cluster.nodes`) with which a node with `quorum = "majority"` is running, and
 /// the facts that decide whether a reload may change them.

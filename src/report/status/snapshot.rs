@@ -77,6 +77,8 @@ pub struct VipFacts {
 /// and problems.
 #[derive(Debug, Clone, Default)]
 pub struct MemberValues {
+    /// All published values. A report reads one with its key in [`chinthe_cluster::publish::keys`].
+    pub directory: std::sync::Arc<chinthe_cluster::publish::Directory>,
     /// Each member's result of each `[[check]]`. Members with another configuration are missing.
     pub check_results: BTreeMap<MemberId, BTreeMap<CheckId, CheckResult>>,
     /// The checks that have ever passed on two nodes at once. The nodes pass this on, so it outlasts

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::network::SavedClusterNetwork;
 use crate::guard_supervisor::SavedGuard;
-use crate::observe::SavedReporter;
 use chinthe_core::{Cause, SavedState, VipId};
 use chinthe_reload::ClientHistory;
+use chinthe_report::reporter::SavedReporter;
 
 pub(super) use self::hand_over::{continue_upgrade, retire_old_daemon, start_new_daemon};
 pub(crate) use self::take_over::Inheritance;

@@ -14,18 +14,18 @@ use tokio::time::Instant;
 
 use super::decision_log::DecisionLog;
 use super::publisher::{Published, SnapshotReceiver};
-use crate::cluster::connections::{self, OwnConnectionCounts};
-use crate::cluster::problems::problem_values;
+use crate::exchange::connections::{self, OwnConnectionCounts};
+use crate::exchange::problem_values;
+use crate::observe::{self, ProblemWatch};
+use crate::status::{
+    self, BackendName, Problem, ProblemKind, ProblemText, Snapshot, Status, Subject, Summary,
+    TrafficWatch,
+};
+use crate::telemetry::Event;
 use chinthe_config::Config;
 use chinthe_core::{Observation, Time, Verdict};
 use chinthe_privileged::clock;
 use chinthe_proxy::{Counters, Proxy};
-use chinthe_report::observe::{self, ProblemWatch};
-use chinthe_report::status::{
-    self, BackendName, Problem, ProblemKind, ProblemText, Snapshot, Status, Subject, Summary,
-    TrafficWatch,
-};
-use chinthe_report::telemetry::Event;
 use chinthe_wire::backend_id;
 
 /// The shortest time between two searches for problems that no client has requested.
@@ -33,10 +33,10 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 
 /// Builds the status from the driver's snapshots, on the background thread. The control loop never
 /// takes the lock of `history`.
-pub(crate) struct StatusObserver {
+pub struct StatusObserver {
     snapshots: SnapshotReceiver,
     /// A weak reference, because the proxy may end before the background thread.
-    pub(crate) proxy: Weak<Proxy>,
+    pub proxy: Weak<Proxy>,
     history: Mutex<ProblemHistory>,
     /// A search has found other problems than the one before it.
     has_other_problems: Notify,
@@ -60,7 +60,8 @@ struct ProblemHistory {
 const PROGRAMS_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
 
 impl StatusObserver {
-    pub(crate) fn new(snapshots: SnapshotReceiver, proxy: Weak<Proxy>) -> Self {
+    /// An observer of the control loop's `snapshots`, and of the counters of its `proxy`.
+    pub fn new(snapshots: SnapshotReceiver, proxy: Weak<Proxy>) -> Self {
         Self {
             snapshots,
             proxy,
@@ -71,7 +72,7 @@ impl StatusObserver {
 
     /// The latest snapshot of the control loop's state. `None` only before the admin server accepts
     /// clients.
-    pub(crate) fn latest_snapshot(&self) -> Option<Arc<Published>> {
+    pub fn latest_snapshot(&self) -> Option<Arc<Published>> {
         self.snapshots.borrow().clone()
     }
 
@@ -82,14 +83,15 @@ impl StatusObserver {
             .unwrap_or_default()
     }
 
-    pub(crate) fn build_status(&self, published: &Published) -> Status {
+    /// The whole status as of one snapshot.
+    pub fn build_status(&self, published: &Published) -> Status {
         let counters = self.proxy_counters();
         let own = self.update_own_problems(&published.snapshot, &counters);
         status_of(published, &counters, &own, None, clock::now())
     }
 
     /// Has the problems of the latest search, because a new one would read all backends.
-    pub(crate) fn build_status_of_backend(&self, published: &Published, name: &str) -> Status {
+    pub fn build_status_of_backend(&self, published: &Published, name: &str) -> Status {
         let selected = observe::backends_in_status_of(&published.snapshot, name);
         let counters = (self.proxy.upgrade())
             .map(|proxy| proxy.counters_of(selected))
@@ -99,7 +101,7 @@ impl StatusObserver {
     }
 
     /// Has the problems of the latest search, too.
-    pub(crate) fn build_summary(&self, snapshot: &Snapshot) -> Summary {
+    pub fn build_summary(&self, snapshot: &Snapshot) -> Summary {
         let problems = observe::all_problems(snapshot, &self.history().latest, clock::now());
         observe::build_summary(snapshot, problems)
     }
@@ -144,7 +146,7 @@ impl StatusObserver {
     /// Runs until the control loop ends: searches each snapshot with news for problems, logs them, and
     /// sends a summary of the status to `summaries`. `publish` gets the gossip keys and values for
     /// this node's problems and connection counts, whenever they change.
-    pub(crate) async fn run_problem_reporting(
+    pub async fn run_problem_reporting(
         &self,
         summaries: watch::Sender<Summary>,
         publish: impl Fn(Vec<(String, String)>),
@@ -237,10 +239,9 @@ fn status_of(
     backend: Option<&str>,
     now: Time,
 ) -> Status {
-    let Published {
-        snapshot, gossip, ..
-    } = published;
-    let others = connections::of_running_members(gossip, &snapshot.core.cluster);
+    let snapshot = &published.snapshot;
+    let others =
+        connections::of_running_members(&snapshot.others.directory, &snapshot.core.cluster);
     observe::build_status(snapshot, counters, &others, own, backend, now)
 }
 

@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
+use crate::status::{ProblemKind, Summary, systemd_line};
 use chinthe_core::Time;
-use chinthe_report::status::{ProblemKind, Summary, systemd_line};
 
 /// The longest time between two reports to systemd. If a quarter of `WatchdogSec` is shorter, that
 /// applies instead.
 const LONGEST_SILENCE: Duration = Duration::from_secs(2);
 
 /// The control loop's handle for the thread that reports to systemd.
-pub(crate) struct SystemdNotifier {
+pub struct SystemdNotifier {
     /// The channel that wakes the `systemd` thread. Each message carries whether the node is
     /// stopping. `None` if systemd expects no reports.
     ticks: Option<SyncSender<bool>>,
@@ -33,7 +33,8 @@ pub(crate) struct SystemdNotifier {
 }
 
 impl SystemdNotifier {
-    pub(crate) fn start(summaries: watch::Receiver<Summary>) -> io::Result<Self> {
+    /// Starts the thread that notifies systemd, if that asks for it.
+    pub fn start(summaries: watch::Receiver<Summary>) -> io::Result<Self> {
         // Read the variable directly, because `sd_notify::watchdog_enabled` works only in the main
         // process, which is the launcher.
         let watchdog = env::var("WATCHDOG_USEC")
@@ -60,7 +61,7 @@ impl SystemdNotifier {
     }
 
     /// Wakes the `systemd` thread if it may have something to report. Never blocks.
-    pub(crate) fn signal_liveness(&mut self, is_stopping: bool, now: Time) {
+    pub fn signal_liveness(&mut self, is_stopping: bool, now: Time) {
         if let Some(ticks) = &self.ticks
             && (now >= self.tick_at
                 || is_stopping != self.was_stopping

@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
+use crate::status::member_name;
+use crate::telemetry::{Event, FailoverTrace, Metrics, Takeover, Tracing};
 use chinthe_config::{Config, Identity};
 use chinthe_core::{
     Holders, MemberId, MemberState, Roster, Time, Transition, VipId, VipInstance, VipState,
 };
 use chinthe_proxy::{ConnectWatch, Proxy};
-use chinthe_report::status::member_name;
-use chinthe_report::telemetry::{Event, FailoverTrace, Metrics, Takeover, Tracing};
 use chinthe_wire::member_id;
 
 /// How long after a takeover this node waits for the first client connection, to add it to the
@@ -34,10 +34,10 @@ const AFTER_TAKEOVER: Duration = Duration::from_secs(5);
 
 /// Reports the takeovers of all VIPs, as this node sees them, to the log, the metrics and the
 /// traces.
-pub(crate) struct FailoverReporter {
+pub struct FailoverReporter {
     cluster: String,
     /// When the cluster started, in milliseconds since the epoch. It is a part of each trace id.
-    pub(crate) cluster_started: u64,
+    pub cluster_started: u64,
     node: Identity,
     vips: BTreeMap<VipId, VipHistory>,
     /// The exporter of traces. `None` if no collector for traces is configured.
@@ -171,7 +171,7 @@ impl FailoverReporter {
     }
 
     /// Adds and removes histories to match the VIPs of a reloaded configuration.
-    pub(crate) fn reload(&mut self, config: &Config) {
+    pub fn reload(&mut self, config: &Config) {
         let mut before = std::mem::take(&mut self.vips);
         for vip in &config.vips {
             let id = vip.id;
@@ -204,7 +204,8 @@ impl FailoverReporter {
         }
     }
 
-    pub(crate) fn record_release_order(&mut self, vip: VipId, now: Time) {
+    /// Records that this node has ordered its guard to release a VIP that it holds.
+    pub fn record_release_order(&mut self, vip: VipId, now: Time) {
         if let Some(vip) = self.vips.get_mut(&vip) {
             vip.release_ordered_at.get_or_insert(now);
         }
@@ -324,12 +325,7 @@ impl FailoverReporter {
 
     /// Logs each VIP whose holder, or whose priority on this node, has changed since the last call.
     /// Returns whether any VIP has moved to another node.
-    pub(crate) fn report_changes(
-        &mut self,
-        holders: Holders<'_>,
-        roster: &Roster,
-        now: Time,
-    ) -> bool {
+    pub fn report_changes(&mut self, holders: Holders<'_>, roster: &Roster, now: Time) -> bool {
         if std::mem::replace(&mut self.reported_decisions, holders.vips.decision_count())
             == holders.vips.decision_count()
         {
@@ -447,12 +443,12 @@ impl FailoverReporter {
     }
 
     /// When the VIP's state on this node last changed.
-    pub(crate) fn state_since(&self, vip: VipId) -> Timestamp {
+    pub fn state_since(&self, vip: VipId) -> Timestamp {
         self.vips[&vip].state_since
     }
 
     /// When this node last saw the VIP get or lose a holder.
-    pub(crate) fn holder_since(&self, vip: VipId) -> Timestamp {
+    pub fn holder_since(&self, vip: VipId) -> Timestamp {
         self.vips[&vip].holder_since
     }
 }
@@ -469,7 +465,7 @@ fn accepted_connections(proxy: &Proxy) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::setup::example;
+    use crate::reporter::example;
     use chinthe_core::{Cause, TakeoverPhases};
     use chinthe_proxy::Plan;
 

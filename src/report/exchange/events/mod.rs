@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::clock_offsets::{ClockOffsets, STEP};
+use crate::admin::{EventLog, VersionVector};
+use crate::telemetry::Record;
 use chinthe_cluster::{Merged, Table};
 use chinthe_config::{is_control, is_name};
 use chinthe_core::{MemberId, Time, splitmix64};
-use chinthe_report::admin::{EventLog, VersionVector};
-use chinthe_report::telemetry::Record;
 
 /// The most bytes of JSON in one push. Compressed, they need a few datagrams.
 const MAX_PUSH_LENGTH: usize = 12_000;
@@ -30,8 +30,9 @@ const LONGEST_TRANSIT: SignedDuration = SignedDuration::from_secs(1);
 
 type EventDocument = Map<String, Value>;
 
+/// Events on their way to another node.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct EventRows {
+pub struct EventRows {
     events: Vec<EventDocument>,
     /// When the sender has read them, on the wall clock that they refer to.
     read_at: Timestamp,
@@ -39,7 +40,8 @@ pub(crate) struct EventRows {
     is_push: bool,
 }
 
-pub(crate) struct EventTable {
+/// This node's copy of all events.
+pub struct EventTable {
     node: String,
     run: u64,
     /// The number of this daemon's last event, and of the last one that it has pushed.
@@ -54,7 +56,7 @@ pub(crate) struct EventTable {
 
 impl EventTable {
     /// `run` is the random number of this daemon.
-    pub(super) fn new(
+    pub fn new(
         node: String,
         run: u64,
         log: EventLog,
@@ -77,7 +79,7 @@ impl EventTable {
 
     /// Takes the present time. After a step of the wall clock, the stored events shift by the same amount,
     /// so that new events still sort after them.
-    pub(super) fn set_clocks(&mut self, wall: Timestamp, now: Time) {
+    pub fn set_clocks(&mut self, wall: Timestamp, now: Time) {
         let step = wall.duration_since(self.wall_clock_at(now));
         self.clocks = (wall, now);
         if step.abs() > STEP {
@@ -93,12 +95,13 @@ impl EventTable {
     }
 
     /// Adds the events of the old daemon in an upgrade, one line of JSON each.
-    pub(super) fn add_inherited(&mut self, lines: &str) {
+    pub fn add_inherited(&mut self, lines: &str) {
         let read = |line: &str| Record::read(serde_json::from_str(line).ok()?);
         self.add(lines.lines().filter_map(read));
     }
 
-    pub(super) fn add_own(&mut self, mut record: Record) {
+    /// Numbers and stores an event of this daemon.
+    pub fn add_own(&mut self, mut record: Record) {
         for value in record.fields.values_mut() {
             if let Value::String(text) = value {
                 *text = text.chars().take(MAX_TEXT_LENGTH).collect();

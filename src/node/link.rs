@@ -13,8 +13,6 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use super::clock_offsets::{ClockOffsets, STEP};
-use super::events::EventTable;
 use chinthe_cluster::publish::Pair;
 use chinthe_cluster::{
     Action, Answers, AskId, Endpoint, News, NoAnswer, NodeState, QuestionId, Subject,
@@ -22,7 +20,8 @@ use chinthe_cluster::{
 use chinthe_core::{MemberId, Members};
 use chinthe_peers::gossip::MessageSender;
 use chinthe_privileged::clock;
-use chinthe_report::admin::EventLog;
+use chinthe_report::exchange::{ClockOffsets, EventTable, STEP};
+use chinthe_report::reporter::Timeline;
 use chinthe_report::telemetry::{Record, log};
 use chinthe_wire::{member_id, random};
 
@@ -139,21 +138,6 @@ impl LinkControl {
     }
 }
 
-/// The events of all nodes.
-pub(crate) struct Timeline {
-    pub(crate) log: EventLog,
-    inherited: Option<oneshot::Sender<String>>,
-}
-
-impl Timeline {
-    /// Passes on the events of the old daemon in an upgrade, one line of JSON each. Only the first call
-    /// has an effect, and no event is stored before it.
-    pub(crate) fn inherit_events(&mut self, lines: String) {
-        // The send fails only if the background thread has ended.
-        let _ = self.inherited.take().map(|inherited| inherited.send(lines));
-    }
-}
-
 /// What the task reports to the control loop.
 #[derive(Debug)]
 pub(crate) enum LinkReport {
@@ -174,16 +158,12 @@ pub(crate) fn start(
     report: impl Fn(LinkReport) + Send + 'static,
 ) -> (ClusterLink, LinkControl, Timeline, impl Future<Output = ()>) {
     let (requests, received_requests) = mpsc::unbounded_channel();
-    let (inherited, lines) = oneshot::channel();
     let link = ClusterLink(requests);
     let control = LinkControl {
         state: watch::Sender::new(None),
         clock_offsets: Arc::default(),
     };
-    let timeline = Timeline {
-        log: EventLog::default(),
-        inherited: Some(inherited),
-    };
+    let (timeline, lines) = Timeline::new();
     let (log, offsets) = (timeline.log.clone(), Arc::clone(&control.clock_offsets));
     let (mut states, own_link) = (control.state.subscribe(), link.clone());
     let run = async move {

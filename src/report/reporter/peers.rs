@@ -2,18 +2,18 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::reporter::Reporter;
-use crate::cluster::clock_offsets::wall_clock_unix_ms;
+use super::Reporter;
+use crate::exchange::wall_clock_unix_ms;
+use crate::telemetry::Event;
 use chinthe_config::Vip;
 use chinthe_core::{Claimant, Holders, NodeObservation, OverrideStamp, VipId, VipState};
 use chinthe_privileged::clock;
-use chinthe_report::telemetry::Event;
 use chinthe_wire::seal;
 
 impl Reporter {
     /// Counts a VIP's gratuitous ARP and neighbour advertisements in the metrics. `failed` is the
     /// number of IPv4 and of IPv6 addresses that could not be announced.
-    pub(crate) fn count_announcements(&self, vip: &Vip, failed: [u32; 2]) {
+    pub fn count_announcements(&self, vip: &Vip, failed: [u32; 2]) {
         let ipv6 = vip.ips().filter(IpAddr::is_ipv6).count();
         for (kind, all, failed) in [
             ("garp", vip.addresses.len() - ipv6, failed[0]),
@@ -32,7 +32,8 @@ impl Reporter {
         }
     }
 
-    pub(crate) fn count_peer_messages(
+    /// Counts messages. The metrics get the sum with the next snapshot.
+    pub fn count_peer_messages(
         &mut self,
         channel: seal::Channel,
         direction: &'static str,
@@ -47,7 +48,7 @@ impl Reporter {
 
     /// Adds the counted messages to the metrics. A scrape asks for a snapshot first, so once for each
     /// of these is enough.
-    pub(crate) fn flush_peer_message_counts(&mut self) {
+    pub fn flush_peer_message_counts(&mut self) {
         for ((channel, direction), count) in self.peer_messages.drain(..) {
             let labels = [channel_metric_label(channel), direction];
             self.metrics
@@ -58,7 +59,8 @@ impl Reporter {
         }
     }
 
-    pub(crate) fn report_rejected_message(
+    /// Logs and counts a message that the node has refused.
+    pub fn report_rejected_message(
         &mut self,
         channel: seal::Channel,
         reason: seal::Reject,
@@ -102,7 +104,7 @@ impl Reporter {
     /// Records in the metrics how long an operator's override (such as a drain) that was set on
     /// another node took to arrive by gossip. Skipped while this node starts, because it then
     /// receives old overrides.
-    pub(crate) fn measure_override_propagation(&self, stamp: OverrideStamp, own: NodeObservation) {
+    pub fn measure_override_propagation(&self, stamp: OverrideStamp, own: NodeObservation) {
         if stamp.writer != own.id && own.is_ready {
             let age = wall_clock_unix_ms().saturating_sub(stamp.milliseconds);
             self.metrics
@@ -113,7 +115,8 @@ impl Reporter {
         }
     }
 
-    pub(crate) fn report_vip_conflict(
+    /// Logs and counts that another machine claims a VIP that this node holds.
+    pub fn report_vip_conflict(
         &mut self,
         id: VipId,
         by: Claimant,

@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 
-use chinthe_cluster::publish::Directory;
+use crate::status::{LazyObservation, Snapshot};
+use crate::telemetry::{Event, Metrics};
 use chinthe_core::{
     Core, Incarnation, Member, MemberId, MemberState, Members, NodeObservation, Observation,
     ObservedBackends, Roster, Time,
 };
-use chinthe_report::status::{LazyObservation, Snapshot};
-use chinthe_report::telemetry::{Event, Metrics};
 
 /// A snapshot counts as news at least this often. So an old snapshot shows that the control loop
 /// hangs, and problems reach the log on their own.
@@ -21,12 +20,11 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// What the control loop passes to the other threads. It shares the configuration, the backends and
 /// the gossip with the loop, so making it takes little time.
-pub(crate) struct Published {
-    pub(crate) snapshot: Snapshot,
+pub struct Published {
+    /// The state of all parts.
+    pub snapshot: Snapshot,
     /// The metrics that belong to the snapshot's configuration. A reload creates new ones.
-    pub(crate) metrics: Arc<Metrics>,
-    /// The other members' values, which have their connection counts.
-    pub(crate) gossip: Arc<Directory>,
+    pub metrics: Arc<Metrics>,
 }
 
 /// The channel on which other threads receive the control loop's latest snapshot. Its value is
@@ -36,7 +34,7 @@ pub(crate) type SnapshotReceiver = watch::Receiver<Option<Arc<Published>>>;
 /// Publishes snapshots of the control loop's state for the status. It also logs when members join,
 /// die or leave, and when this node becomes ready.
 #[derive(Default)]
-pub(crate) struct StatusPublisher {
+pub struct StatusPublisher {
     snapshots: watch::Sender<Option<Arc<Published>>>,
     /// When the receivers were last woken.
     announced_at: Time,
@@ -52,7 +50,8 @@ pub(crate) struct StatusPublisher {
 }
 
 impl StatusPublisher {
-    pub(crate) fn subscribe(&self) -> SnapshotReceiver {
+    /// A receiver for another thread.
+    pub fn subscribe(&self) -> SnapshotReceiver {
         self.snapshots.subscribe()
     }
 
@@ -66,25 +65,27 @@ impl StatusPublisher {
 
     /// Makes a snapshot due at the end of this round of the control loop, after an event that systemd
     /// and the other nodes should get soon.
-    pub(crate) fn record_news(&mut self) {
+    pub fn record_news(&mut self) {
         self.has_news = true;
     }
 
     /// The same for an admin client. `answer` is notified when the snapshot is published.
-    pub(crate) fn request_snapshot(&mut self, answer: oneshot::Sender<()>) {
+    pub fn request_snapshot(&mut self, answer: oneshot::Sender<()>) {
         self.requests.push(answer);
     }
 
-    pub(crate) fn is_snapshot_overdue(&self, now: Time) -> bool {
+    /// Whether a snapshot has to be published even if the core has urgent work.
+    pub fn is_snapshot_overdue(&self, now: Time) -> bool {
         now.since(self.announced_at) > MAX_AGE
     }
 
-    pub(crate) fn is_snapshot_due(&self, now: Time) -> bool {
+    /// Whether there are news, a waiting client, or an overdue snapshot.
+    pub fn is_snapshot_due(&self, now: Time) -> bool {
         self.has_news || !self.requests.is_empty() || self.is_snapshot_overdue(now)
     }
 
     /// Copies the core. The first reader lets the copy describe itself.
-    pub(crate) fn observe_later(&self, core: &Core, now: Time) -> LazyObservation {
+    pub fn observe_later(&self, core: &Core, now: Time) -> LazyObservation {
         let (copy, observed) = (core.clone(), Arc::clone(&self.observed));
         LazyObservation::new(Box::new(move || {
             let earlier = &mut observed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -93,14 +94,15 @@ impl StatusPublisher {
     }
 
     /// Describes the core at once, from scratch if a reader has the lock.
-    pub(crate) fn observe_now(&self, core: &Core, now: Time) -> Observation {
+    pub fn observe_now(&self, core: &Core, now: Time) -> Observation {
         match self.observed.try_lock() {
             Ok(mut earlier) => core.observe_again(now, &mut earlier),
             Err(_) => core.observe(now),
         }
     }
 
-    pub(crate) fn publish(&mut self, published: Published) {
+    /// Replaces the snapshot, and answers the clients that wait for one.
+    pub fn publish(&mut self, published: Published) {
         let now = published.snapshot.now;
         let is_news = std::mem::take(&mut self.has_news) || self.is_snapshot_overdue(now);
         if is_news {

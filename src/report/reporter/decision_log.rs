@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tracing::{Level, debug, enabled, trace};
 
+use crate::status::Status;
 use chinthe_core::GuardInput;
 use chinthe_core::PeerInput;
 use chinthe_core::VipInput;
@@ -16,7 +17,6 @@ use chinthe_core::{
     Advertisement, Input, MemberId, Message, Output, Roster, Time, VipId, VipState, Vips,
 };
 use chinthe_privileged::clock;
-use chinthe_report::status::Status;
 
 /// How long the decision log keeps the last line of a topic that doesn't recur. After that time, an
 /// identical line counts as a change and is logged again.
@@ -25,7 +25,7 @@ const MEMORY: Duration = Duration::from_secs(5);
 /// Writes debug lines about the core's decisions. It stores the latest line about each topic, such
 /// as one node's advertisement for one VIP, and logs a line only if it differs from the stored one.
 #[derive(Debug, Default)]
-pub(crate) struct DecisionLog {
+pub struct DecisionLog {
     latest: BTreeMap<String, (String, Time)>,
     cleans_up_at: Time,
 }
@@ -36,7 +36,8 @@ impl DecisionLog {
         enabled!(Level::DEBUG)
     }
 
-    pub(crate) fn log_input(&mut self, input: &Input, names: Names<'_>) {
+    /// Logs an input of the core, if it says something new.
+    pub fn log_input(&mut self, input: &Input, names: Names<'_>) {
         // These lists have the addresses of clients.
         let is_private = matches!(
             input,
@@ -94,7 +95,8 @@ impl DecisionLog {
         }
     }
 
-    pub(crate) fn log_output(&mut self, output: &Output, names: Names<'_>) {
+    /// Logs an output of the core, if it says something new.
+    pub fn log_output(&mut self, output: &Output, names: Names<'_>) {
         let is_private = matches!(
             output,
             Output::ResetClients(_)
@@ -289,9 +291,11 @@ impl DecisionLog {
 
 /// Where the lines get the names of VIPs and nodes from.
 #[derive(Clone, Copy)]
-pub(crate) struct Names<'a> {
-    pub(crate) vips: &'a Vips,
-    pub(crate) roster: &'a Roster,
+pub struct Names<'a> {
+    /// Has the names of the VIPs.
+    pub vips: &'a Vips,
+    /// Has the names of the nodes.
+    pub roster: &'a Roster,
 }
 
 impl<'a> Names<'a> {

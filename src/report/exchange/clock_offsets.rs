@@ -11,55 +11,29 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 
 use chinthe_config::MAX_NODES;
-use chinthe_core::{Advertisement, MemberId, Time};
+use chinthe_core::{Advertisement, MemberId};
 
 /// How many measurements of the clock offset are kept for each member. Each advertisement gives
 /// one.
 const SAMPLES: usize = 16;
 /// A change of a wall clock by more than this counts as a step (the clock was set), and not as
 /// network delay or drift.
-pub(crate) const STEP: SignedDuration = SignedDuration::from_millis(100);
+pub const STEP: SignedDuration = SignedDuration::from_millis(100);
 
 /// The latest measurements of how far each member's wall clock is ahead of this node's, the oldest
 /// first.
 #[derive(Debug, Default)]
-pub(crate) struct ClockOffsets(BTreeMap<MemberId, VecDeque<SignedDuration>>);
+pub struct ClockOffsets(BTreeMap<MemberId, VecDeque<SignedDuration>>);
 
 /// The current time of this node's wall clock, in milliseconds since the epoch.
-pub(crate) fn wall_clock_unix_ms() -> u64 {
+pub fn wall_clock_unix_ms() -> u64 {
     u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default()
-}
-
-/// Notices when this node's wall clock is set.
-#[derive(Debug, Default)]
-pub(crate) struct ClockStepWatch {
-    /// The wall clock minus the monotonic clock at the last step, in milliseconds.
-    offset: Option<i128>,
-}
-
-impl ClockStepWatch {
-    /// Whether the wall clock has been set by more than a second since this last returned true.
-    pub(crate) fn has_stepped(&mut self, wall: u64, now: Time) -> bool {
-        let offset = i128::from(wall) - i128::from(now.as_nanos() / 1_000_000);
-        let has_stepped = (offset - *self.offset.get_or_insert(offset)).abs() > 1000;
-        if has_stepped {
-            self.offset = Some(offset);
-        }
-        has_stepped
-    }
-}
-
-/// Writes the current time of this node's wall clock into an advertisement.
-pub(crate) fn stamp_with_wall_clock(advertisement: &mut Advertisement) {
-    let microseconds = u64::try_from(Timestamp::now().as_microsecond()).unwrap_or_default();
-    advertisement.wall_clock = microseconds / 1000;
-    advertisement.wall_clock_microseconds = (microseconds % 1000) as u16;
 }
 
 impl ClockOffsets {
     /// Measures and stores the offset of a member's wall clock, from the send time in its
     /// advertisement. The advertisement arrived `age` before `now`.
-    pub(crate) fn record_sample(
+    pub fn record_sample(
         &mut self,
         member: MemberId,
         advertisement: &Advertisement,

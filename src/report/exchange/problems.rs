@@ -1,11 +1,13 @@
 //! A node's problems in gossip.
 
+use std::sync::Arc;
+
 use serde_json::Value;
 
+use crate::status::{MemberValues, Problem};
 use chinthe_cluster::publish::{Pair, Values, keys, to_ascii_json};
 use chinthe_cluster::{ClusterView, Subject};
 use chinthe_core::Members;
-use chinthe_report::status::Problem;
 
 /// The longest published problem, in bytes of JSON.
 const MAX_TEXT_LENGTH: usize = 1500;
@@ -40,7 +42,7 @@ pub fn parse_problems(values: &Values) -> Vec<Problem> {
 }
 
 /// A problem for each table that stays different from another node's.
-pub(crate) fn of_tables(view: &ClusterView, members: &Members) -> Vec<Problem> {
+pub fn problems_of_tables(view: &ClusterView, members: &Members) -> Vec<Problem> {
     let problem = |(member, subject)| {
         let table = if subject == Subject::Events {
             "events"
@@ -53,6 +55,27 @@ pub(crate) fn of_tables(view: &ClusterView, members: &Members) -> Vec<Problem> {
         })
     };
     view.differing_tables().filter_map(problem).collect()
+}
+
+/// Copies from the `view` what the status shows of the other members.
+pub fn update_member_values(others: &mut MemberValues, view: &ClusterView) {
+    others.check_results.clone_from(view.check_results());
+    others
+        .passed_on_several
+        .clone_from(view.passed_on_several());
+    if Arc::ptr_eq(&others.directory, view.directory()) {
+        return;
+    }
+    others.directory = Arc::clone(view.directory());
+    (others.problems, others.secret_ids) = Default::default();
+    let members = view.directory().members.iter();
+    for (name, entry) in members.filter(|(_, entry)| !entry.has_left()) {
+        let secret_ids = keys::SECRETS.read(&entry.values).unwrap_or_default();
+        others.secret_ids.insert(name.clone(), secret_ids);
+        others
+            .problems
+            .insert(name.clone(), parse_problems(&entry.values));
+    }
 }
 
 #[cfg(test)]

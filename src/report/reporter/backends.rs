@@ -2,17 +2,18 @@
 
 use jiff::Timestamp;
 
-use super::reporter::Reporter;
+use super::Reporter;
+use crate::telemetry::Event;
 use chinthe_config::Config;
 use chinthe_core::{
     AdminState, Backend, BackendId, CheckId, Service, Services, Verdict, VerdictChange,
 };
 use chinthe_privileged::clock;
 use chinthe_proxy::{ConnectFailure, ProxyReport};
-use chinthe_report::telemetry::Event;
 
 impl Reporter {
-    pub(crate) fn report_backend_health_change(
+    /// Logs and counts that the verdict on a backend has changed.
+    pub fn report_backend_health_change(
         &mut self,
         id: BackendId,
         change: VerdictChange,
@@ -61,7 +62,7 @@ impl Reporter {
     }
 
     /// Reports backends that did not accept a connection, and clients that were not served.
-    pub(crate) fn handle_proxy_report(&mut self, report: ProxyReport, services: &Services) {
+    pub fn handle_proxy_report(&mut self, report: ProxyReport, services: &Services) {
         match report {
             // A missing route is a fault of this node, not of the backend. If it lasts, the health
             // checks report it.
@@ -207,7 +208,7 @@ impl Reporter {
 }
 
 /// Logs that a `[[check]]` is no longer in the state `from`.
-pub(crate) fn log_check_change(id: CheckId, from: Verdict, services: &Services, config: &Config) {
+pub fn log_check_change(id: CheckId, from: Verdict, services: &Services, config: &Config) {
     let Some(check) = config.checks.iter().find(|check| check.id == id) else {
         return;
     };

@@ -5,10 +5,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use chinthe_config::identity::configured_address;
-use chinthe_config::{self as config, Config, Endpoint, Forward, Identity, Transport};
-use chinthe_core::{self as core, PathCheckSettings, Settings};
-use chinthe_reload::configured_voters;
+use crate::host::identity::configured_address;
+use crate::model::{Config, Endpoint, Forward, Identity, Service, Transport};
+use chinthe_model::{CheckSettings, PathCheckSettings, ServiceSettings, Settings, Voters};
 use chinthe_wire::member_id;
 
 /// How long a starting node waits for gossip to deliver the other nodes' health check results and
@@ -35,7 +34,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         .filter(|ip| !own.contains(ip))
         .collect();
     let expected_peers = other_addresses.len() + seed_names;
-    let services = config.services.iter().map(|service| core::ServiceSettings {
+    let services = config.services.iter().map(|service| ServiceSettings {
         id: service.id,
         name: service.name.clone(),
         backends: service
@@ -50,7 +49,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         closes_when_backend_returns: service.close_when_backend_returns,
         path_check: path_check_settings(service),
     });
-    let checks = config.checks.iter().map(|check| core::CheckSettings {
+    let checks = config.checks.iter().map(|check| CheckSettings {
         id: check.id,
         rise: check.rise,
         fall: check.fall,
@@ -87,7 +86,15 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
     }
 }
 
-pub(crate) fn path_check_settings(service: &config::Service) -> Option<PathCheckSettings> {
+/// The nodes that vote on which node holds a VIP: all of `cluster.nodes`. `None` unless the
+/// configuration has `quorum = "majority"`.
+pub fn configured_voters(config: &Config) -> Option<Voters> {
+    let ids = config.cluster.nodes.keys().map(|name| member_id(name));
+    config.cluster.needs_majority.then(|| ids.collect())
+}
+
+/// The addresses for the path checks of a service. `None` if it has none.
+pub fn path_check_settings(service: &Service) -> Option<PathCheckSettings> {
     let listen: Vec<_> = service.owned(&service.listen).collect();
     (service.path_check && !listen.is_empty()).then(|| PathCheckSettings {
         listen,

@@ -1,4 +1,18 @@
-//! [`Reporter`], the part of the control loop that logs, counts and publishes.
+//! [`Reporter`], the part of the control loop that logs and counts what happens, and passes snapshots to
+//! the background thread. There [`StatusObserver`] builds the status from them.
+
+mod backends;
+mod decision_log;
+#[cfg(test)]
+mod example;
+mod failovers;
+mod observer;
+mod peers;
+mod publisher;
+#[cfg(test)]
+mod status_tests;
+mod systemd;
+mod throttle;
 
 use std::io;
 use std::sync::Arc;
@@ -6,47 +20,95 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
-use super::failovers::FailoverReporter;
-use super::publisher::StatusPublisher;
-use super::systemd::SystemdNotifier;
-use super::throttle::LogThrottle;
-use crate::cluster::link::Timeline;
-use crate::services::cuts::Cut;
-use crate::setup::Node;
+pub use self::backends::log_check_change;
+pub use self::decision_log::{DecisionLog, Names};
+pub use self::observer::StatusObserver;
+pub use self::publisher::Published;
+
+use self::failovers::FailoverReporter;
+use self::publisher::StatusPublisher;
+use self::systemd::SystemdNotifier;
+use self::throttle::LogThrottle;
+use crate::admin::{EventLog, OverrideSetting, ReloadResult, network_text, target_text};
+use crate::status::{Incidents, Summary};
+use crate::telemetry::{Event, Metrics, Tracing, milliseconds};
+use chinthe_config::Node;
 use chinthe_core::guard::Report;
 use chinthe_core::{
-    AttemptFailure, Holders, MemberId, NodeObservation, OverrideTarget, OverrideValue, Roster,
-    Service, Services, Time, Transition, Verdict, VipId, VipInstance, Vips,
+    AttemptFailure, DrainLimit, Holders, MemberId, NodeObservation, OverrideTarget, OverrideValue,
+    Roster, Service, ServiceId, Services, Time, Transition, Verdict, VipId, VipInstance, Vips,
 };
 use chinthe_privileged::clock;
 use chinthe_proxy::Proxy;
-use chinthe_report::admin::{OverrideSetting, ReloadResult, network_text, target_text};
-use chinthe_report::status::{Incidents, Summary};
-use chinthe_report::telemetry::{Event, Metrics, Tracing, milliseconds};
 use chinthe_wire::seal::Channel;
 
 /// Turns what happens in the control loop into log lines, metrics, traces and the status.
-pub(crate) struct Reporter {
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) events: Timeline,
-    pub(super) throttle: LogThrottle,
+pub struct Reporter {
+    /// The metrics of the present configuration.
+    pub metrics: Arc<Metrics>,
+    /// The events of all nodes.
+    pub events: Timeline,
+    throttle: LogThrottle,
     /// The messages by channel and direction that the metrics don't have yet.
-    pub(super) peer_messages: Vec<((Channel, &'static str), u64)>,
-    pub(crate) incidents: Incidents,
-    pub(crate) failovers: FailoverReporter,
-    pub(crate) status: StatusPublisher,
-    pub(crate) systemd: SystemdNotifier,
-    pub(crate) started_at: Time,
+    peer_messages: Vec<((Channel, &'static str), u64)>,
+    /// What has lately gone wrong, for the search for problems.
+    pub incidents: Incidents,
+    /// Reports the moves of the VIPs.
+    pub failovers: FailoverReporter,
+    /// Passes the snapshots on.
+    pub status: StatusPublisher,
+    /// Notifies the service manager.
+    pub systemd: SystemdNotifier,
+    /// When the node started. An upgrade keeps this time.
+    pub started_at: Time,
     /// The ids of the secrets as of the last reload. The node sends with the first one.
     secret_ids: Vec<u32>,
+}
+
+/// The events of all nodes.
+pub struct Timeline {
+    /// The stored events.
+    pub log: EventLog,
+    inherited: Option<oneshot::Sender<String>>,
+}
+
+impl Timeline {
+    /// An empty timeline, and where its inherited events arrive.
+    pub fn new() -> (Self, oneshot::Receiver<String>) {
+        let (inherited, lines) = oneshot::channel();
+        let timeline = Self {
+            log: EventLog::default(),
+            inherited: Some(inherited),
+        };
+        (timeline, lines)
+    }
+
+    /// Passes on the events of the old daemon in an upgrade, one line of JSON each. Only the first call
+    /// has an effect, and no event is stored before it.
+    pub fn inherit_events(&mut self, lines: String) {
+        // The send fails only if the background thread has ended.
+        let _ = self.inherited.take().map(|inherited| inherited.send(lines));
+    }
+}
+
+/// The connections of one service, or else those at `local_ports`, that were reset together.
+pub struct Cut {
+    /// The VIP at which the clients were connected.
+    pub vip: VipId,
+    /// `None` for the connections at `local_ports`.
+    pub service: Option<ServiceId>,
+    /// What has ended their time.
+    pub limit: DrainLimit,
+    /// How many they were.
+    pub connections: u64,
 }
 
 /// The reporter's state that a new daemon inherits in an upgrade.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct SavedReporter {
+pub struct SavedReporter {
     started_at: Time,
     /// When the state of each VIP last changed.
     changed_at: Vec<(VipId, Timestamp)>,
@@ -56,7 +118,8 @@ pub(crate) struct SavedReporter {
 }
 
 impl Reporter {
-    pub(crate) fn start(
+    /// Fails if the thread for systemd can't be started.
+    pub fn start(
         node: &Node,
         metrics: Metrics,
         events: Timeline,
@@ -79,7 +142,7 @@ impl Reporter {
     }
 
     /// Saves the state that the reporter of a new daemon inherits.
-    pub(crate) fn save(&self, vips: &Vips) -> SavedReporter {
+    pub fn save(&self, vips: &Vips) -> SavedReporter {
         let vips = vips.iter().map(VipInstance::id);
         SavedReporter {
             started_at: self.started_at,
@@ -95,7 +158,7 @@ impl Reporter {
     }
 
     /// Restores the reporter's state after an upgrade. The core must have been restored first.
-    pub(crate) fn restore(
+    pub fn restore(
         &mut self,
         saved: SavedReporter,
         holders: Holders<'_>,
@@ -125,13 +188,13 @@ impl Reporter {
     }
 
     /// Reports a change of a VIP's state on this node.
-    pub(crate) fn report_transition(&mut self, transition: Transition) {
+    pub fn report_transition(&mut self, transition: Transition) {
         self.status.record_news();
         (self.failovers).record_transition(transition, &self.metrics, clock::now());
     }
 
     /// Logs why this node has not got a VIP that it has tried to take.
-    pub(crate) fn log_failed_attempt(&mut self, vip: VipId, failure: AttemptFailure, vips: &Vips) {
+    pub fn log_failed_attempt(&mut self, vip: VipId, failure: AttemptFailure, vips: &Vips) {
         let (reason, cause) = match failure {
             AttemptFailure::ProbeUnconfirmed => ("the guard has sent no probe in time", None),
             AttemptFailure::HoldUnconfirmed => {
@@ -155,7 +218,7 @@ impl Reporter {
     }
 
     /// Logs and counts the connections that this node has reset as a former holder.
-    pub(crate) fn report_cut(&self, cut: &Cut, vips: &Vips, services: &Services) {
+    pub fn report_cut(&self, cut: &Cut, vips: &Vips, services: &Services) {
         let Some(vip) = vips.get(cut.vip).map(VipInstance::name) else {
             return;
         };
@@ -174,14 +237,14 @@ impl Reporter {
     }
 
     /// Records a report of the guard, if it is an incident.
-    pub(crate) fn handle_guard_report(&mut self, report: &Report) {
+    pub fn handle_guard_report(&mut self, report: &Report) {
         if let Report::RingPackets { are_dropped } = *report {
             self.incidents.copies_dropped_at = are_dropped.then(clock::now);
         }
     }
 
     /// Logs and counts that the control loop has woken up `late`.
-    pub(crate) fn handle_pause(&mut self, late: Duration, hang_timeout: Duration, now: Time) {
+    pub fn handle_pause(&mut self, late: Duration, hang_timeout: Duration, now: Time) {
         self.incidents
             .record_control_loop_pause(late, hang_timeout, now);
         if let Some(suppressed) = self.throttle.admit_log_line("late", "", now) {
@@ -195,7 +258,7 @@ impl Reporter {
     }
 
     /// Records that a wait has ended at its deadline, `late` after it.
-    pub(crate) fn measure_lateness(&self, late: Duration) {
+    pub fn measure_lateness(&self, late: Duration) {
         self.metrics
             .counters
             .driver_lateness
@@ -204,7 +267,7 @@ impl Reporter {
     }
 
     /// Reports a takeover by this node, which ends with the guard's first announcement of the VIP.
-    pub(crate) fn report_takeover(
+    pub fn report_takeover(
         &mut self,
         vip: VipId,
         connections_of: impl FnOnce(MemberId) -> Option<String>,
@@ -224,7 +287,7 @@ impl Reporter {
 
     /// Logs the changes since the last call: which node holds each VIP, whether this node is ready,
     /// and which members have joined, died or left.
-    pub(crate) fn report_changes(
+    pub fn report_changes(
         &mut self,
         own: NodeObservation,
         holders: Holders<'_>,
@@ -251,14 +314,14 @@ impl Reporter {
     }
 
     /// Follows a reloaded configuration, whose whole digest is `digest`.
-    pub(crate) fn reload(&mut self, node: &Node, digest: &str, vips: &Vips, services: &Services) {
+    pub fn reload(&mut self, node: &Node, digest: &str, vips: &Vips, services: &Services) {
         self.metrics = Arc::new(self.metrics.with_config(&node.config, digest));
         self.failovers.reload(&node.config);
         self.incidents.remove_unconfigured(vips, services);
     }
 
     /// Reports a reload, after which the node has the secrets with these ids.
-    pub(crate) fn report_reload(&mut self, outcome: &ReloadResult, secret_ids: Vec<u32>, by: &str) {
+    pub fn report_reload(&mut self, outcome: &ReloadResult, secret_ids: Vec<u32>, by: &str) {
         self.metrics.reloaded(outcome.is_ok());
         self.incidents.file_error = None;
         self.incidents.reload_error = outcome
@@ -309,7 +372,7 @@ impl Reporter {
 }
 
 /// Logs that the time of an override is over.
-pub(crate) fn log_expiry(target: &OverrideTarget, value: OverrideValue) {
+pub fn log_expiry(target: &OverrideTarget, value: OverrideValue) {
     if let OverrideTarget::Client { network, service } = target {
         return Event::ClientUnblocked {
             client: &network_text(network),

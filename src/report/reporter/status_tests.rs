@@ -4,31 +4,25 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::publisher::StatusPublisher;
-use crate::cluster::clock_offsets::wall_clock_unix_ms;
-use crate::setup::{Node, example};
+use crate::exchange::wall_clock_unix_ms;
+use crate::observe::{add_outages_to_status, all_problems, build_status};
+use crate::reporter::example;
+use crate::status::{
+    self, Incidents, MemberValues, Outage, Problem, ProblemKind, ProblemText, Snapshot, Status,
+    TrafficWatch, VipFacts, can_judge_cluster_health, find_problems,
+};
+use crate::telemetry::VERSION;
 use chinthe_config as config;
-use chinthe_core::HealthInput;
-use chinthe_core::NodeInput;
-use chinthe_core::PathInput;
-use chinthe_core::PeerInput;
-use chinthe_core::VipInput;
-use chinthe_core::{AdminState, Core, MemberState, Verdict, VipState};
+use chinthe_config::Node;
 use chinthe_core::{
-    Advertisement, CheckFailure, CommandFailure, Incarnation, Input, LastLines, LastSeen,
-    LinkState, Mac, Message, Override, OverrideStamp, OverrideTarget, OverrideValue,
-    ResolvedAddress, Time, VipAdvertisement, ideal_guard_reply,
+    AdminState, Advertisement, CheckFailure, CommandFailure, Core, HealthInput, Incarnation, Input,
+    LastLines, LastSeen, LinkState, Mac, MemberState, Message, NodeInput, Override, OverrideStamp,
+    OverrideTarget, OverrideValue, PathInput, PeerInput, ResolvedAddress, Time, Verdict,
+    VipAdvertisement, VipInput, VipState, ideal_guard_reply,
 };
 use chinthe_proxy::Counters;
-use chinthe_report::observe::{add_outages_to_status, all_problems, build_status};
-use chinthe_report::status::{self, Outage, ProblemText, Status};
-use chinthe_report::status::{
-    Incidents, MemberValues, Problem, ProblemKind, Snapshot, TrafficWatch, VipFacts,
-    can_judge_cluster_health, find_problems,
-};
-use chinthe_report::telemetry::VERSION;
-use chinthe_wire::member_id;
 use chinthe_wire::seal::Reject;
-use chinthe_wire::{backend_id, check_id, service_id, vip_id};
+use chinthe_wire::{backend_id, check_id, member_id, service_id, vip_id};
 
 const FILE: &str = "
 [cluster]
@@ -684,11 +678,10 @@ fn only_a_snapshot_with_news_or_after_a_second_starts_a_search() {
             now,
             ..Pair::new().own
         };
-        let metrics = chinthe_report::telemetry::Metrics::new(&snapshot.node.config, "");
+        let metrics = crate::telemetry::Metrics::new(&snapshot.node.config, "");
         publisher.publish(super::publisher::Published {
             snapshot,
             metrics: metrics.into(),
-            gossip: std::sync::Arc::default(),
         });
         assert!(!publisher.is_snapshot_due(now));
         let has_changed = receiver.has_changed().unwrap();
@@ -1237,7 +1230,7 @@ fn a_backend_that_got_no_client_is_not_blamed() {
 
 #[test]
 fn a_port_is_closed_only_if_all_nodes_that_check_it_say_so() {
-    use chinthe_report::status::{CheckedPath, PathError, PathFault};
+    use crate::status::{CheckedPath, PathError, PathFault};
     let pair = Pair::new();
     let mut status = build_status(
         &pair.own,

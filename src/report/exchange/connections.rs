@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use std::time::Duration;
 
+use crate::observe::{ConnectionCounts, address_count_id};
 use chinthe_cluster::publish::Directory;
 use chinthe_cluster::publish::keys;
 use chinthe_config::{Config, Service};
 use chinthe_core::{ClusterObservation, Member, MemberState, Time, VipId};
 use chinthe_proxy::Counters;
-use chinthe_report::observe::{ConnectionCounts, address_count_id};
 
 /// How many connection counts share one gossip value. An entry has about 30 bytes, and 50 at most.
 /// All slots together have room for some 3,000 services and backends with connections.
@@ -77,7 +77,7 @@ impl OwnConnectionCounts {
 }
 
 /// The connection counts of each other member that runs, by its name.
-pub(crate) fn of_running_members<'a>(
+pub fn of_running_members<'a>(
     gossip: &Directory,
     cluster: &'a ClusterObservation,
 ) -> BTreeMap<&'a str, ConnectionCounts> {
@@ -90,7 +90,7 @@ pub(crate) fn of_running_members<'a>(
 
 /// The last counts of a `member` that has died as text, such as `db 9, web 3`. `None` if it runs or
 /// has stopped in an orderly way.
-pub(crate) fn of_dead_member(
+pub fn of_dead_member(
     member: &Member,
     gossip: &Directory,
     config: &Config,
