@@ -66,7 +66,7 @@ fn sources(directory: &Path) -> Vec<PathBuf> {
 #[test]
 fn the_crate_with_privileges_depends_on_no_http_tls_or_gossip() {
     let privileged = dependencies("chinthe-privileged", u8::MAX);
-    let daemon = dependencies("chinthe-node", u8::MAX);
+    let daemon = dependencies("chinthe-daemon", u8::MAX);
     for library in NETWORK_LIBRARIES {
         assert!(
             daemon.contains(library),

@@ -2,7 +2,7 @@
 //! which one node or all nodes do so.
 //!
 //! This crate is pure: it uses no clock, socket, file, thread, randomness or logging. Its caller, the
-//! *host*, measures and acts. The daemon's host is `src/node/reload`, and the simulator's is
+//! *host*, measures and acts. The daemon's host is `src/daemon/reload`, and the simulator's is
 //! `tests/sim/reloads.rs`.
 //!
 //! | module | question | begin at |

@@ -198,7 +198,7 @@ fn is_own(metadata: &Metadata<'_>) -> bool {
 fn with_crate_names(filter: &str) -> String {
     let paths = [
         "chinthe_health",
-        "chinthe_node",
+        "chinthe_daemon",
         "chinthe_peers",
         "chinthe_privileged::launcher",
         "chinthe_proxy",

@@ -20,7 +20,7 @@ use crate::tools::doctor;
 use chinthe_config::files::{self, Handle};
 use chinthe_config::identity::ThisHost;
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
-use chinthe_node::reload::{run_trial, validate_config_on_host};
+use chinthe_daemon::reload::{run_trial, validate_config_on_host};
 use chinthe_reload::{Baseline, Forecast, Trial};
 use chinthe_report::admin::{
     self, AdminServer, ClientError, DEFAULT_SOCKET, ReloadResult, ReloadScope, ServerAddress,

@@ -40,7 +40,7 @@ use serde::Serialize;
 
 use chinthe_config::interfaces::{Interface, find_defaults, set_defaults};
 use chinthe_config::{self as config, Config, Failure, Identity};
-use chinthe_node::reload::validate_config_on_host;
+use chinthe_daemon::reload::validate_config_on_host;
 use chinthe_privileged::launcher::privileges::User;
 use chinthe_reload::Baseline;
 use chinthe_report::admin::{ServerAddress, fetch_baseline, fetch_status, fetch_status_of};

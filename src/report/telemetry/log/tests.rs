@@ -288,6 +288,6 @@ fn a_level_for_a_part_of_chinthe_applies_to_its_code() {
     tracing::subscriber::with_default(subscriber, || {
         assert!(tracing::enabled!(target: "chinthe_peers::gossip", tracing::Level::TRACE));
         assert!(tracing::enabled!(tracing::Level::DEBUG));
-        assert!(!tracing::enabled!(target: "chinthe_node", tracing::Level::WARN));
+        assert!(!tracing::enabled!(target: "chinthe_daemon", tracing::Level::WARN));
     });
 }

@@ -7,8 +7,8 @@ use super::names::resolve;
 use crate::tools::doctor::{Case, Finding, Level, Topic, as_daemon};
 use chinthe_config::{self as config, Backend, Check, Endpoint, HealthCheckKind, Service};
 use chinthe_core::{CheckFailure, CommandFailure, TrialResults};
+use chinthe_daemon::reload::{measure_host, run_checks};
 use chinthe_health::{self as health};
-use chinthe_node::reload::{measure_host, run_checks};
 use chinthe_reload::{Measurements, Trial, judge_forecasts};
 use chinthe_report::status::{HIDDEN_PROCESS_HINT, TLS_REFUSED_HINT};
 

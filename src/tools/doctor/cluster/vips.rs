@@ -10,7 +10,7 @@ use super::vrrp::{is_running, migration_hint};
 use crate::tools::doctor::{Case, Finding, Topic, in_parallel};
 use chinthe_config::{Active, Announce, Vip};
 use chinthe_core::{Mac, VipState};
-use chinthe_node::reload::{AddressUse, probe_address};
+use chinthe_daemon::reload::{AddressUse, probe_address};
 use chinthe_report::status::Problem;
 
 /// A machine answers ARP within milliseconds. The kernel repeats its request after 1 s.
@@ -217,7 +217,7 @@ fn advertised<'a>(
 
 /// Makes the kernel ask for the address. Returns whether a machine with this address answers by IP.
 pub(in crate::tools::doctor) fn send_and_connect(ip: IpAddr) -> bool {
-    chinthe_node::reload::probe_discard_port(ip, TIMEOUT)
+    chinthe_daemon::reload::probe_discard_port(ip, TIMEOUT)
 }
 
 /// The MAC address that the kernel has learned for an address.

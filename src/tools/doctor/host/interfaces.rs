@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::tools::doctor::{Case, Finding};
 use chinthe_config::interfaces::{self, Interface};
 use chinthe_config::{IpNet, Vip, VipAddress};
-use chinthe_node::check_outside_vrf;
+use chinthe_daemon::check_outside_vrf;
 
 pub(in crate::tools::doctor) fn check(case: &Case) -> Vec<Finding> {
     let mut findings = vec![check_own_address(case)];

@@ -12,7 +12,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 use crate::tools::doctor::{Case, Finding};
 use chinthe_config::Forward;
 use chinthe_config::interface_setting;
-use chinthe_node::KernelFeature;
+use chinthe_daemon::KernelFeature;
 use chinthe_privileged::clock::DRIVER_PRIORITY;
 use chinthe_proxy::DescriptorBudget;
 use chinthe_report::status::Fence;

@@ -7,7 +7,7 @@ use std::net::{SocketAddr, SocketAddrV4};
 use socket2::{Domain, Socket, Type};
 
 use crate::tools::doctor::{Case, Finding, Topic};
-use chinthe_node::reload::{PortState, PortUse, try_binding_ports};
+use chinthe_daemon::reload::{PortState, PortUse, try_binding_ports};
 use chinthe_privileged::probes::ports_with_foreign_dnat;
 use chinthe_wire::beacon;
 

@@ -1,4 +1,4 @@
-//! The node: its threads and processes, from the start to the stop.
+//! The daemon: its threads, from the start to the stop. It wires the other crates together.
 //!
 //! ```text
 //!   daemon  ──┬── thread "driver"        the control loop, the only caller of the core

@@ -694,6 +694,7 @@ fn vip_settings_for_guard(
 mod tests {
     use super::*;
     use crate::setup::example;
+    use chinthe_core::Output;
     use chinthe_core::VipInput;
     use chinthe_core::guard::{InheritedHold, ProbeTarget};
     use chinthe_core::timing::HOLD_WITHOUT_GUARD;
