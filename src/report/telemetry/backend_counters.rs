@@ -116,14 +116,14 @@ fn add_counts(families: &mut Families<'_>, counts: &Counts) {
             "chinthe_backend_transitions_total",
             &[("to", to.as_str())],
             count,
-            "Changes of this node's verdict on the backend.",
+            "Changes of the backend's health on this node.",
         );
     }
     families.add(
         "chinthe_backend_last_transition_timestamp_seconds",
         &[],
         counts.changed_at,
-        "When this node's verdict on the backend last changed, or the daemon started.",
+        "When the backend's health on this node last changed, or the daemon started.",
     );
     families.add(
         "chinthe_backend_downtime_seconds_total",

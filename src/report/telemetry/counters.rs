@@ -74,7 +74,7 @@ counters! {
 
     member_transitions: Counter["to"] all_of(&[&names::<MemberState>()]),
         "chinthe_member_transitions_total",
-        "State changes of other members, as seen from this node. Short suspicions are not counted.";
+        "State changes of other nodes, as seen from this node. Short suspicions are not counted.";
 
     vip_transitions: Counter["vip", "to", "cause"] transitions(),
         "chinthe_vip_transitions_total", "State changes of the VIP on this node.";

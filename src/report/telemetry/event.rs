@@ -191,19 +191,19 @@ events! {
         => "Another program has put {address} of `{vip}` on `{interface}`.";
 
     INFO "member.joined" MemberJoined(member: &'a str, address: &'a str, state: &'a str)
-        "This node has received the first message from a member that has started after it."
+        "This node has received the first message from a node that has started after it."
         => "`{member}` ({address}) has joined.";
     INFO "member.returned" MemberReturned(member: &'a str, from: &'a str)
-        "A member that was dead or had left sends messages again."
+        "A node that was dead or had left sends messages again."
         => "`{member}` has returned.";
     INFO "member.restarted" MemberRestarted(member: &'a str)
-        "A member has a new daemon, although it has neither left nor been silent for long: after a crash, or after an upgrade."
+        "A node has a new daemon, although it has neither left nor been silent for long: after a crash, or after an upgrade."
         => "`{member}` has a new daemon.";
     WARN "member.dead" MemberDead(member: &'a str)
-        "A member has been silent for too long, or its guard has reported its end."
+        "A node has been silent for too long, or its guard has reported its end."
         => "`{member}` is unreachable.";
     INFO "member.left" MemberLeft(member: &'a str)
-        "A member has stopped in an orderly way."
+        "A node has stopped in an orderly way."
         => "`{member}` has left.";
 
     INFO "backend.up" BackendUp(service: &'a str, backend: &'a str, from: &'a str)

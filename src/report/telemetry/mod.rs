@@ -18,7 +18,7 @@
 //!   `Daemon::metrics`, which copies it to a new field of `DaemonCounters`, and call
 //!   `families.add` for that field.
 //!
-//! The list in `dashboards/README.md` is generated from the help texts.
+//! The list in `config/guide/metrics.md` is generated from the help texts.
 
 mod backend_counters;
 mod counters;

@@ -56,7 +56,7 @@ fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounter
         "chinthe_node_info",
         &[("role", role)],
         1,
-        "Role of this node: a member can hold VIPs, a witness only votes; always 1.",
+        "Role of this node: `member` can hold VIPs, `witness` only votes; always 1.",
     );
     for &state in AdminState::VARIANTS {
         families.add(
@@ -267,14 +267,14 @@ fn add_cluster(families: &mut Families<'_>, status: &Status) {
             "chinthe_cluster_members",
             &[("state", state.as_str())],
             members,
-            "Members of the cluster by state, as seen from this node, itself included.",
+            "Nodes of the cluster by state, as seen from this node, itself included.",
         );
     }
     families.add(
         "chinthe_cluster_expected_members",
         &[],
         status.expected_members,
-        "Members that the configuration names.",
+        "Nodes that the configuration names.",
     );
     for (member, is_up) in &status.nodes_up {
         families.add("chinthe_member_up", &[("member", member)], *is_up,
@@ -292,7 +292,7 @@ fn add_cluster(families: &mut Families<'_>, status: &Status) {
                 "chinthe_member_last_heard_timestamp_seconds",
                 &[("member", &member.name)],
                 last_seen,
-                "When this node last received a message from another member, to within a second.",
+                "When this node last received a message from another node, to within a second.",
             );
         }
     }
@@ -386,12 +386,12 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
                 &vip.grants
                     .as_ref()
                     .map_or(0, |grants| grants.granted_by.len()),
-                "Members that grant the VIP to this node, itself included; 0 without a quorum.",
+                "Nodes that grant the VIP to this node, itself included; 0 without a quorum.",
             ),
             (
                 "chinthe_vip_damped_members",
                 &vip.failback_delay_seconds.len(),
-                "Members to which this node does not hand the VIP back yet (failback damping).",
+                "Nodes to which this node does not hand the VIP back yet (failback damping).",
             ),
         ],
     );
@@ -546,7 +546,7 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
             "chinthe_backend_views",
             &[("verdict", verdict.as_str())],
             members,
-            "Members by their verdict on the backend, this node included.",
+            "Nodes by the result of their health checks of the backend, this node included.",
         );
     }
     for endpoint in backend
@@ -598,7 +598,7 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
             (
                 "chinthe_backend_disagreement",
                 &backend.is_disputed(),
-                "Whether this node's own verdict differs from that of the majority of the members.",
+                "Whether the result of this node's health checks differs from that of most nodes.",
             ),
             (
                 "chinthe_backend_lost",

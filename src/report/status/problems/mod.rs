@@ -207,7 +207,7 @@ problems! {
         "A node has another secret, another cluster name, an incompatible version, or the same name as the node that refuses it."
         => cluster::peer_refused;
     MemberLost(member: String, is_named: bool) "member_lost" Degraded Gossiped after 1 s:
-        "A member is silent."
+        "A node is unreachable."
         => cluster::member_lost;
     MemberMissing(peer: Peer) "member_missing" Degraded Gossiped after 5 s:
         "Nothing arrives from a node that the configuration names."
@@ -279,7 +279,7 @@ problems! {
         "A node can't store overrides and events, because its disk is full, slow or broken."
         => storage::state_not_stored;
     ConfigurationDiffers(member: String, address: IpAddr, older: Option<String>) "configuration_differs" Degraded Kept after 5 s:
-        "A member has another configuration."
+        "A node has another configuration."
         => cluster::configuration_differs;
     ClocksDiffer(member: String, difference: Duration) "clocks_differ" Degraded Kept after 3 s:
         "The clocks of two nodes differ."
