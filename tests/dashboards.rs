@@ -363,11 +363,8 @@ fn alerts() -> BTreeMap<&'static str, &'static str> {
 
 #[test]
 fn every_alert_has_a_description_and_a_runbook() {
-    let anchors: BTreeSet<String> = RUNBOOK
-        .lines()
-        .filter_map(|line| line.strip_prefix("## "))
-        .map(|heading| heading.to_lowercase().replace(' ', "-"))
-        .collect();
+    let headings = RUNBOOK.lines().filter_map(|line| line.strip_prefix("## "));
+    let headings: BTreeSet<String> = headings.map(str::to_owned).collect();
     let mut used = BTreeSet::new();
     for (alert, block) in alerts() {
         for key in [
@@ -383,12 +380,12 @@ fn every_alert_has_a_description_and_a_runbook() {
             .find_map(|line| line.trim().strip_prefix("runbook_url: RUNBOOK.md#"));
         let link = link.unwrap_or_else(|| panic!("{alert}: no paragraph"));
         assert!(
-            anchors.contains(link),
+            RUNBOOK.contains(&format!("<a id=\"{link}\"></a>\n\n## {alert}\n")),
             "{alert}: RUNBOOK.md has no paragraph for it"
         );
-        used.insert(link.to_owned());
+        used.insert(alert.to_owned());
     }
-    assert_eq!(used, anchors, "a paragraph for an alert that isn't there");
+    assert_eq!(used, headings, "a paragraph for an alert that isn't there");
     assert!(
         alerts().len() <= 30,
         "an operator on call has to know all of them"

@@ -2,11 +2,12 @@
 //! tables are up to date.
 
 mod markdown;
+mod reference;
 mod versions;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -20,11 +21,11 @@ use chinthe_report::status::{
 };
 use chinthe_report::telemetry::{DaemonCounters, Metrics, MetricsFormat, VOCABULARY};
 
+use self::markdown::examples::Example;
 use self::markdown::{Page, shell};
+use self::reference::assert_generated;
 
 const README: &str = include_str!("../README.md");
-const REFERENCE: &str = include_str!("../config/guide/reference.md");
-const DASHBOARDS: &str = include_str!("../dashboards/README.md");
 
 const SHELLS: [&str; 3] = ["sh", "bash", "shell"];
 
@@ -105,43 +106,20 @@ fn assert_no_mistakes(mut find: impl FnMut(&Page) -> Vec<String>) {
     assert!(mistakes.is_empty(), "{mistakes}");
 }
 
-/// Compares the generated part `name` of a file. If it is out of date, writes the new file beside
-/// the build.
-fn assert_generated(path: &str, text: &str, name: &str, expected: &str) {
-    let begin = format!("<!-- {name}: generated");
-    let end = format!("<!-- end of {name} -->");
-    let start = text.find(&begin).expect("the part has a begin");
-    let start = start + text[start..].find('\n').expect("the comment ends") + 1;
-    let stop = text.find(&end).expect("the part has an end");
-    if text[start..stop] != *expected {
-        let fresh = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(path.replace('/', "-"));
-        let new = format!("{}{expected}{}", &text[..start], &text[stop..]);
-        fs::write(&fresh, new).expect("the build's directory is writable");
-        panic!(
-            "the {name} in {path} are out of date: cp {} {path}",
-            fresh.display()
-        );
+#[test]
+fn the_first_page_has_the_two_commands_before_its_first_section() {
+    let (first, _) = README.split_once("\n## ").expect("the page has sections");
+    for command in ["\ncargo run -- lab --script demo", "\ntests/run"] {
+        assert!(first.contains(command), "{command}");
     }
 }
 
 #[test]
-fn the_first_page_is_short_and_begins_with_the_two_commands() {
-    assert!(README.lines().count() < 160);
-    let first: Vec<&str> = README.lines().take(25).collect();
-    for command in ["cargo run -- lab --script demo", "tests/run"] {
-        assert!(
-            first.iter().any(|line| line.starts_with(command)),
-            "`{command}`"
-        );
-    }
-}
-
-#[test]
-fn the_page_of_limits_has_at_most_15_items() {
-    let lines = include_str!("../config/guide/limits.md").lines();
-    let items =
-        lines.filter(|line| line.starts_with(|first: char| first.is_ascii_digit() || first == '*'));
-    assert!((1..=15).contains(&items.count()));
+fn every_example_that_a_test_takes_from_a_page_exists() {
+    let examples = Example::all();
+    assert!(examples.len() > 40, "only {} found", examples.len());
+    let missing: Vec<_> = examples.iter().filter(|one| !one.exists()).collect();
+    assert!(missing.is_empty(), "{missing:#?}");
 }
 
 #[test]
@@ -227,7 +205,10 @@ fn every_whole_configuration_is_valid_and_every_excerpt_has_known_options() {
 
 #[test]
 fn the_added_backend_and_service_fit_the_configuration_of_the_first_page() {
-    let guide = include_str!("../config/guide/adding-a-service.md");
+    let guide = include_str!("../config/guide/services.md");
+    let (guide, _) = guide
+        .split_once("## Choose how")
+        .expect("the page has this section after the two examples");
     let page = Page::new(Path::new("both"), &[README, guide].concat());
     let text = page.blocks(&["toml"]).join("\n");
     let (config, _) = config::parse(&text, "it").expect("the configuration is valid");
@@ -285,7 +266,7 @@ const NODE_OPTIONS: [&str; 5] = [
     "--token-file",
 ];
 
-/// The help of a command, without the exit status, which the reference has.
+/// The help of a command.
 fn help(words: &[String]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_chinthe"))
         .args(&words[1..])
@@ -295,12 +276,7 @@ fn help(words: &[String]) -> String {
         .output()
         .expect("the program starts");
     assert!(output.status.success(), "{output:?}");
-    let help = String::from_utf8_lossy(&output.stdout);
-    let paragraphs = help.split("\n\n").filter_map(|paragraph| {
-        let text = paragraph.split("Exit status:").next()?.trim_end();
-        (!text.is_empty()).then_some(text)
-    });
-    paragraphs.collect::<Vec<_>>().join("\n\n") + "\n"
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Splits a help into the lines that describe [`NODE_OPTIONS`], and the others.
@@ -335,20 +311,37 @@ fn the_page_of_commands_has_the_help_of_every_command() {
         format!("\n## {}\n\n```text\n{own}```\n{note}", words.join(" "))
     };
     let sections: String = public_commands().into_iter().map(section).collect();
-    let path = "config/guide/commands.md";
-    let page = fs::read_to_string(path).expect("the page exists");
-    assert_generated(path, &page, "commands", &format!("{first}{sections}\n"));
+    let statuses = exit_statuses();
+    let page = format!("{statuses}{first}{sections}");
+    assert_generated("commands.md", "commands", &page);
+}
+
+/// The table of commands, each with the exit status that its help describes.
+fn exit_statuses() -> String {
+    let rows = public_commands().into_iter().map(|(words, command)| {
+        let help = command.get_after_help().map(ToString::to_string);
+        let help = help.unwrap_or_default();
+        let mut lines = help.lines();
+        let status = lines.find_map(|line| line.strip_prefix("Exit status: "));
+        format!(
+            "| [`{}`](#{}) | {} |\n",
+            words.join(" "),
+            words.join("-"),
+            status.unwrap_or("As for all commands.")
+        )
+    });
+    let rows: String = rows.collect();
+    format!("## Exit status\n\n| command | exit status |\n|---|---|\n{rows}")
 }
 
 #[test]
-fn the_operating_guide_has_the_exit_status_of_every_command() {
-    let commands = public_commands()
-        .into_iter()
-        .filter(|(words, _)| words.len() == 2);
-    let commands: BTreeSet<String> = commands.map(|(words, _)| words.join(" ")).collect();
-    let rows = first_column(REFERENCE, "| command | exit status");
-    let listed = rows.iter().flat_map(|row| row.split(", "));
-    assert_eq!(listed.map(String::from).collect::<BTreeSet<_>>(), commands);
+fn every_command_exits_with_2_after_a_wrong_argument() {
+    for (words, _) in public_commands() {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_chinthe"));
+        let output = command.args(&words[1..]).arg("--no-such-option").output();
+        let status = output.expect("the program starts").status;
+        assert_eq!(status.code(), Some(2), "{words:?}");
+    }
 }
 
 #[test]
@@ -369,62 +362,49 @@ fn the_first_page_shows_the_configuration_that_init_writes() {
     );
 }
 
-/// The options that only imitate HAProxy's health checks. The reference lists them last.
-const IMITATIONS: [&str; 16] = [
-    "service.timeout.check",
-    "service.check.request",
-    "service.check.drain_status",
-    "service.check.max_bytes",
-    "service.check.strict",
-    "service.check.steps.connect",
-    "service.check.steps.tls",
-    "service.check.steps.expect_status",
-    "service.check.steps.list",
-    "service.check.steps.min_bytes",
-    "service.check.login",
-    "service.check.agent_address",
-    "service.check.agent_send",
-    "service.check.agent_interval",
-    "service.check.interval_down",
-    "service.check.interval_fast",
-];
-
 #[test]
-fn the_operating_guide_has_all_options() {
-    let table = config::reference();
-    let (imitations, others): (Vec<&str>, Vec<&str>) =
-        table.split_inclusive('\n').partition(|row| {
-            let is_about = |path: &&str| row.starts_with(&format!("| `{path}` |"));
-            IMITATIONS.iter().any(is_about)
-        });
-    assert_eq!(imitations.len(), IMITATIONS.len());
-    let path = "config/guide/reference.md";
-    assert_generated(path, REFERENCE, "options", &others.concat());
-    let header = others[..2].concat();
-    let last_table = header + &imitations.concat();
-    assert_generated(path, REFERENCE, "imitations", &last_table);
+fn the_reference_has_all_options() {
+    assert_generated("reference.md", "options", &reference::options::page());
 }
 
 #[test]
-fn the_reference_begins_with_twenty_options_that_exist() {
-    let common = first_column(REFERENCE, "| option | sets |");
-    let known = SETTINGS
-        .iter()
-        .filter(|setting| common.contains(setting.path));
-    assert_eq!((common.len(), known.count()), (20, 20));
+fn the_ports_and_bounds_are_those_of_the_code() {
+    assert_generated("bounds.md", "bounds", &reference::bounds::page());
+}
+
+/// The words of a text that can be names of metrics.
+fn metric_words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|letter: char| !letter.is_alphanumeric() && letter != '_')
 }
 
 #[test]
 fn the_list_of_metrics_is_complete() {
+    let users = [
+        "rules.yml",
+        "cluster.json",
+        "service.json",
+        "node.json",
+        "failover.json",
+    ]
+    .map(|file| fs::read_to_string(format!("dashboards/{file}")).expect("the file exists"))
+    .concat();
+    let used: BTreeSet<&str> = metric_words(&users).collect();
     let scrape = example_scrape();
-    let rows = metrics(&scrape).into_iter();
-    let rows =
-        rows.map(|(name, help, labels)| format!("| `{name}` | {} | {help} |\n", labels.join(", ")));
-    let table = format!(
-        "| metric | labels | meaning |\n|---|---|---|\n{}",
-        rows.collect::<String>()
-    );
-    assert_generated("dashboards/README.md", DASHBOARDS, "metrics", &table);
+    let mut tables = ["Metrics of the dashboards and alerts", "Further metrics"].map(|title| {
+        format!("\n## {title}\n\n| metric | type | labels | meaning |\n|---|---|---|---|\n")
+    });
+    for (name, help, labels) in metrics(&scrape) {
+        let declaration = format!("# TYPE {name} ");
+        let mut lines = scrape.lines();
+        let kind = lines.find_map(|line| line.strip_prefix(&declaration));
+        let kind = kind.expect("the metric has a type");
+        let series = ["", "_bucket", "_sum", "_count"].map(|end| format!("{name}{end}"));
+        let is_used = series.iter().any(|series| used.contains(&**series));
+        let row = format!("| `{name}` | {kind} | {} | {help} |\n", labels.join(", "));
+        tables[usize::from(!is_used)].push_str(&row);
+    }
+    let table = tables.concat();
+    assert_generated("metrics.md", "metrics", &table);
     // A metric is in the scrape only if the example has a value for it.
     let sources = ["counters", "metrics", "status_metrics"]
         .map(|file| format!("src/report/telemetry/{file}.rs"));
@@ -537,7 +517,7 @@ fn the_list_of_events_is_complete() {
         "| event | level | fields | meaning |\n|---|---|---|---|\n{}",
         rows.collect::<String>()
     );
-    assert_generated("dashboards/README.md", DASHBOARDS, "events", &table);
+    assert_generated("events.md", "events", &table);
 }
 
 #[test]
@@ -554,7 +534,7 @@ fn the_list_of_problems_is_complete() {
         "| kind | shown as | meaning |\n|---|---|---|\n{}",
         rows.concat()
     );
-    assert_generated("dashboards/README.md", DASHBOARDS, "problems", &table);
+    assert_generated("problems.md", "problems", &table);
 }
 
 #[test]
@@ -563,7 +543,37 @@ fn the_list_of_causes_is_complete() {
         .iter()
         .map(|cause| cause.as_str().to_owned())
         .collect();
-    assert_eq!(first_column(DASHBOARDS, "| cause |"), causes);
+    let page = include_str!("../config/guide/events.md");
+    assert_eq!(first_column(page, "| cause |"), causes);
+}
+
+#[test]
+fn the_paragraph_of_each_alert_names_problems_events_and_metrics_that_exist() {
+    let scrape = example_scrape();
+    let mut metrics: Vec<&str> = metrics(&scrape).iter().map(|metric| metric.0).collect();
+    // Prometheus has these itself.
+    metrics.extend(["up", "prometheus_sd_discovered_targets"]);
+    let problems = ProblemKind::ALL.map(|kind| kind.as_str()).to_vec();
+    let events: Vec<&str> = VOCABULARY.iter().map(|event| event.name).collect();
+    let lists = [
+        ("Problem", problems),
+        ("Event", events),
+        ("Metric", metrics),
+    ];
+    for paragraph in include_str!("../dashboards/RUNBOOK.md")
+        .split("\n## ")
+        .skip(1)
+    {
+        let alert = paragraph.lines().next().unwrap_or_default();
+        for (label, known) in &lists {
+            let line = paragraph.split_once(&format!("\n* {label}: "));
+            let (_, rest) = line.unwrap_or_else(|| panic!("{alert} has no line `{label}`"));
+            let line = rest.lines().next().unwrap_or_default();
+            for name in line.split('`').skip(1).step_by(2) {
+                assert!(known.contains(&name), "{alert}: there is no `{name}`");
+            }
+        }
+    }
 }
 
 #[test]

@@ -18,6 +18,8 @@ use chinthe_report::telemetry::log::Format;
 #[derive(Debug, Parser)]
 #[command(name = "chinthe", version, max_term_width = 80)]
 #[command(after_help = "\
+Exit status of all commands, unless their help says more: 0 done, 1 failed, 2 a wrong argument.
+
 Examples:
   chinthe lab --script demo     # a failover on this machine, without root
   chinthe init --help           # set up a node
@@ -46,6 +48,7 @@ Examples:
     /// Run the daemon
     #[command(after_help = "\
 SIGHUP reloads the configuration. SIGTERM hands the VIPs over and stops the daemon.
+Exit status: 0 after a clean stop, 1 the configuration is invalid, 2 the host can't run it: secret, interface, address, port or permission.
 
 Examples:
   chinthe run
@@ -86,12 +89,16 @@ Examples:
     Import(ImportArguments),
     /// Take a VIP over from running keepalived nodes
     #[command(after_help = "\
+Exit status: 0 the VIP has moved, 1 it has not.
+
 Examples:
   chinthe adopt vi_1            # this node takes the VIP
   chinthe adopt vi_1 --undo     # keepalived gets it back")]
     Adopt(AdoptArguments),
     /// Run a test cluster on this machine, without root
     #[command(after_help = "\
+Exit status: 0 done, 1 something that the script expects didn't happen.
+
 Examples:
   chinthe lab --script demo             # watch two failovers
   chinthe lab --nodes 3 --backends 4    # type commands; `quit` ends it")]
@@ -108,6 +115,7 @@ Examples:
     /// Show who uses the services, and who is refused
     #[command(after_help = "\
 For each service it has the 20 addresses with the most open connections, the 20 with the most new ones in the last minute, and the 20 that were refused last, on all nodes.
+Exit status: 0 also if another node is missing in the list; 1 no answer, or an unknown name.
 
 Examples:
   chinthe clients
@@ -117,6 +125,7 @@ Examples:
     /// List the open connections of all nodes
     #[command(after_help = "\
 The oldest come first, 20,000 at most. SEEN AS has the address and port from which the backend sees a connection. UDP sessions are listed, and connections that the kernel forwards are not.
+Exit status: 0 also if another node is missing in the list; 1 no answer, or an unknown name.
 
 Examples:
   chinthe connections
@@ -127,6 +136,7 @@ Examples:
     #[command(after_help = "\
 It acts in the proxy, and doesn't apply to `forward = \"kernel\"` and `local_ports`. With `accept_proxy`, the address in the header counts. \
 A network that has all present clients of a service needs `--force`.
+Exit status: 0 done; 1 nothing was changed, or a node has not confirmed the change.
 
 Examples:
   chinthe block 192.0.2.7 --for 1h --reason 'holds all places'
@@ -135,6 +145,7 @@ Examples:
     /// End a block
     #[command(after_help = "\
 Without a service, it also ends the blocks of that address or network in single services.
+Exit status: 0 done; 1 nothing was changed, or a node has not confirmed the change.
 
 Examples:
   chinthe unblock 192.0.2.7
@@ -142,7 +153,7 @@ Examples:
     Unblock(BlockArguments),
     /// Show for each node why it holds a VIP or doesn't
     #[command(after_help = "\
-The holder comes first, then the candidates in the order in which they would take over.
+The holder comes first, then the other nodes in the order in which they would take over.
 
 Examples:
   chinthe explain
@@ -151,6 +162,7 @@ Examples:
     /// Show the latest events of all nodes
     #[command(after_help = "\
 Each line has the nodes that report the event. All times are on the clock of the node that answers.
+Exit status: 0 done; 1 no answer, or `--node` is unknown. With `--follow` it waits for a node that restarts.
 
 Examples:
   chinthe events --follow
@@ -164,7 +176,7 @@ A node: other nodes take over its VIPs, and the command returns when they have. 
 continue on the drained node: those of services and at `local_ports`, for 5 minutes or their `drain_timeout`. The node holds no VIP, but continues to check the backends and to vote.
 
 `chinthe ready` ends it.
-Exit status: 0 done, 1 refused, or a VIP has not moved; then the node stays drained.
+Exit status: 0 done; 1 refused, a node has not confirmed the drain, or a VIP has not moved. Unless it was refused, the drain stays.
 
 Examples:
   chinthe drain myweb/web1 --for 30m
@@ -177,6 +189,7 @@ A backend: open TCP connections continue, unless the service has `when_backend_d
 A node: the same as `chinthe drain --node`.
 
 `chinthe ready` ends it.
+Exit status: 0 done; 1 nothing was changed, a node has not confirmed the change, or a VIP has not moved.
 
 Examples:
   chinthe maint myweb/web1 --for 30m
@@ -185,6 +198,7 @@ Examples:
     /// End drain or maint
     #[command(after_help = "\
 For a node, the command returns when the node can hold VIPs again and has those that return to it.
+Exit status: 0 done; 1 nothing was changed, a node has not confirmed the change, or a VIP has not moved.
 
 Examples:
   chinthe ready myweb/web1
@@ -192,6 +206,8 @@ Examples:
     Ready(ReadyArguments),
     /// Change a backend's share of new connections
     #[command(after_help = "\
+Exit status: 0 done; 1 nothing was changed, or a node has not confirmed the change.
+
 Examples:
   chinthe weight myweb/web1 5
   chinthe weight myweb/web1 default")]
@@ -238,6 +254,7 @@ Examples:
     /// Apply the configuration file again, without closing connections
     #[command(after_help = "\
 This is for tools such as Ansible; by hand use `chinthe edit` or `chinthe apply`. It copies no file: each node reads its own. New and changed checks run once first. Nothing changes if a file has mistakes, if it cuts off clients of the last five minutes, if a service or a VIP would no longer be served, if it opens a port that the firewall limits, or if it renames a backend that has an override. A dead or stopped node prevents `--cluster`, unless `--without` names it, or the new file removes it or changes its address.
+Exit status: 0 applied; 1 nothing was changed, or with `--cluster` a node has accepted the file and then failed to reload it.
 
 Examples:
   chinthe reload                # this node
@@ -259,6 +276,7 @@ Examples:
     /// Remove a dead node that the configuration file doesn't name
     #[command(after_help = "\
 The command acts on all nodes. If the dead node starts again, it joins again.
+Exit status: 0 the node is removed; 1 it still runs, is still in the configuration file, or is unknown.
 
 Examples:
   sudo chinthe forget ha3")]
@@ -266,6 +284,7 @@ Examples:
     /// Switch to the installed binary, without closing connections or moving VIPs
     #[command(after_help = "\
 Install the new binary in the place of the old one first. Upgrade one node after the other. If `chinthe reload` would refuse the file, the new binary starts with the running configuration.
+Exit status: 0 the new daemon runs, 1 it does not.
 
 Examples:
   sudo install -m 755 chinthe /usr/local/bin/ && sudo chinthe upgrade")]
@@ -289,6 +308,7 @@ Examples:
     /// Print a scrape configuration for Prometheus that finds all nodes
     #[command(after_help = "\
 The nodes need `admin.node_port` in their configuration. Add the output to the configuration of Prometheus.
+Exit status: 0 done; 1 Prometheus couldn't reach the nodes, one of the files has mistakes, or the job is there already.
 
 Examples:
   sudo chinthe prometheus-config >> prometheus.yml")]

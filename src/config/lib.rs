@@ -48,7 +48,7 @@ pub use chinthe_model::{Balance, ProxyHeader};
 pub use ipnet::IpNet;
 
 pub use self::changes::{Difference, admin_listeners_digest, difference, digest, hex};
-pub use self::documentation::{example, reference, schema};
+pub use self::documentation::{example, schema};
 pub use self::errors::{
     ErrorReport, Failure, Invisible, Lint, Problem, Problems, did_you_mean, is_control, printable,
     printable_lines, warnings,

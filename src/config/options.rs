@@ -413,11 +413,11 @@ settings! {
     VIP_ADVERTISEMENT_INTERVAL: Duration = "vip.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_ADVERTISEMENT), Default("\"100ms\""), Reload,
         "How often each node sends its state to the others, 10ms to 40s. After 1.5 intervals of silence the others suspect that the holder has failed.";
     VIP_DEAD_INTERVAL: Option<Duration> = "vip.dead_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_HANG_TIMEOUT), Commented("\"2s\""), Reload,
-        "How long the other nodes wait for a holder whose machine is silent, up to 10s. A pause of the machine, as for a snapshot, moves nothing if it is shorter than this by `advertisement_interval` and 100ms. A failover after a power loss takes this long; stops, crashes and planned moves don't wait. The longest value in a `group` applies to the whole group. Minimum and default: 1.5 times `advertisement_interval`. With a notify command the default is 3s, or `cluster.hang_timeout` if the file sets a shorter one.";
+        "How long the other nodes wait for a holder whose machine is silent, up to 10s. A pause of the machine, as for a snapshot, moves nothing if it is shorter than this by `advertisement_interval` and 100ms. A failover after a power loss takes this long; stops, crashes and planned moves don't wait. The longest value in a `group` applies to the whole group. The minimum is 1.5 times `advertisement_interval`. Default: the minimum, usually 150ms; with a notify command 3s, or `cluster.hang_timeout` if the file sets a shorter one.";
     VIP_PREEMPT: PerNode<bool> = "vip.preempt", Kind::PerNode(&Kind::Flag), Default("true"), Reload,
         "Whether a node takes the virtual IP from a running holder with a lower priority: for all nodes, or per node: { ha2 = false }.";
     VIP_PREEMPT_DELAY: PerNode<Duration> = "vip.preempt_delay", Kind::PerNode(&Kind::Duration(MILLISECOND, LONGEST_INTERVAL)), Commented("\"30s\""), Reload,
-        "How long a node has to be better than a working holder before it takes the virtual IP: for all nodes, or per node: { ha1 = \"30s\" }.";
+        "How long a node has to be better than a working holder before it takes the virtual IP: for all nodes, or per node: { ha1 = \"30s\" }. Default: no delay.";
     VIP_PREEMPT_DAMPING: bool = "vip.preempt_damping", Kind::Flag, Default("true"), Reload,
         "Delay repeated failbacks to the same node: the fourth one by 30 s, then twice as long each time, up to 10 minutes.";
     VIP_PLACEMENT: Placement = "vip.placement", Kind::Word(Placement::WORDS), Default("\"address\""), Reload,
@@ -441,7 +441,7 @@ settings! {
     VIP_PATH_CHECK: bool = "vip.path_check", Kind::Flag, Default("true"), Reload,
         "Other nodes connect to `local_ports` as clients do. A node that they don't reach hands the virtual IP over, or with `active = \"all\"` gets no new clients. Set it to false if a firewall admits clients but not nodes.";
     VIP_DRAIN_TIMEOUT: Option<Duration> = "vip.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Commented("\"1h\""), Reload,
-        "How long the connections at `local_ports` continue on the old node after a planned move. A service has its own `drain_timeout`, with the same default.";
+        "How long the connections at `local_ports` continue on the old node after a planned move. A service has its own `drain_timeout`. Default: the same as for `service.drain_timeout`.";
     VIP_ROUTES: Tables = "vip.routes", Kind::Rows, Commented("[{ to = \"default\", via = \"192.168.56.1\" }]"), Reload,
         "Routes that a node has while it has the virtual IP. An IPv4 route has the virtual IP as its source address. keepalived: `virtual_routes`.";
     VIP_ROUTES_TO: Destination = "vip.routes.to", Kind::Destination, Required("\"default\""), Reload,
@@ -504,7 +504,7 @@ settings! {
     SERVICE_FORWARD: Forward = "service.forward", Kind::Word(Forward::WORDS), Default("\"proxy\""), Reload,
         "Who forwards the connections. proxy: chinthe's own proxy. kernel: the kernel, only for TCP. Then connections through a virtual IP continue when a node dies, and backends see the virtual IP as their client. A change ends the service's open connections.";
     SERVICE_BALANCE: Balance = "service.balance", Kind::Word(Balance::WORDS), Default("\"roundrobin\""), Reload,
-        "How connections are distributed. roundrobin: in turn, by weight. leastconn: to the backend with the fewest open connections for its weight, with those on nodes that get no new clients; each address of a backend's host name counts separately. source: those of one client address to the same backend, on every node. first: to the first backend in the file that is up and has not reached its `max_connections`, also if it has just refused a connection. random: to the better one of two random backends.";
+        "How connections are distributed. roundrobin: in turn, by weight. leastconn: to the backend with the fewest open connections for its weight, with those on nodes that get no new clients; each address of a backend's host name counts separately. source: those of one client address to the same backend, on every node. first: to the first backend in the file that is up and has not reached its `max_connections`, also if it has just refused a connection. random: to the less busy one of two random backends.";
     SERVICE_MAX_CONNECTIONS: Option<usize> = "service.max_connections", CONNECTIONS, Commented("10000"), Reload,
         "The number of client connections of this service that may be open on a node at the same time. Further clients wait.";
     SERVICE_MAX_CONNECTIONS_PER_SOURCE: Option<usize> = "service.max_connections_per_source", CONNECTIONS, Commented("100"), Reload,
@@ -536,7 +536,7 @@ settings! {
     SERVICE_TIMEOUT_CLIENT: Option<Duration> = "service.timeout.client", TIMEOUT, Commented("\"1h\""), Reload,
         "How long a connection may be idle while the proxy waits for the client. Default: 1h, but 50s for UDP and for a connection on which no byte has passed yet.";
     SERVICE_TIMEOUT_SERVER: Option<Duration> = "service.timeout.server", TIMEOUT, Commented("\"1h\""), Reload,
-        "How long a connection may be idle while the proxy waits for the backend. It has the same default as `client`.";
+        "How long a connection may be idle while the proxy waits for the backend. Default: the same as for `client`.";
     SERVICE_TIMEOUT_QUEUE: Duration = "service.timeout.queue", TIMEOUT, Default("\"5s\""), Reload,
         "How long clients wait while the backends are full, drained or not checked yet. A service closes new clients at once if all its backends are down, or if it has had no usable one for this time.";
     SERVICE_TIMEOUT_CHECK: Option<Duration> = "service.timeout.check", INTERVAL, Commented("\"2s\""), Reload,

@@ -1,5 +1,6 @@
 //! The Markdown files of the repository, and their parts: code, links and headings.
 
+pub(crate) mod examples;
 pub(crate) mod shell;
 
 use std::collections::BTreeSet;
@@ -112,16 +113,13 @@ impl Page {
             .collect()
     }
 
-    /// The anchors of the headings, as GitHub makes them.
+    /// The anchors of the headings, and those written in HTML.
     pub(crate) fn anchors(&self) -> BTreeSet<String> {
-        let mut anchors = BTreeSet::new();
+        let written = self.prose.split("<a id=\"").skip(1);
+        let written = written.filter_map(|rest| rest.split('"').next());
+        let mut anchors: BTreeSet<String> = written.map(str::to_owned).collect();
         for heading in self.prose.lines().filter(|line| line.starts_with('#')) {
-            let mut first = heading
-                .trim_start_matches('#')
-                .trim()
-                .to_lowercase()
-                .replace(' ', "-");
-            first.retain(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_'));
+            let first = anchor(heading.trim_start_matches('#').trim());
             let mut anchor = first.clone();
             let mut repetition = 0;
             while !anchors.insert(anchor) {
@@ -131,4 +129,11 @@ impl Page {
         }
         anchors
     }
+}
+
+/// The anchor of a heading, as GitHub makes it.
+pub(crate) fn anchor(heading: &str) -> String {
+    let mut anchor = heading.to_lowercase().replace(' ', "-");
+    anchor.retain(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_'));
+    anchor
 }

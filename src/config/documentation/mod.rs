@@ -1,7 +1,7 @@
-//! The example file, the reference and the JSON schema, all made from the table of options.
+//! The example file and the JSON schema, both made from the table of options.
 
 mod schema;
 mod text;
 
 pub use self::schema::schema;
-pub use self::text::{example, reference};
+pub use self::text::example;

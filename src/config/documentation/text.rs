@@ -1,8 +1,6 @@
-//! Documentation made from the table of options: `config/example.toml` and the reference in
-//! `config/guide/reference.md`.
+//! `config/example.toml`, made from the table of options.
 
-use crate::file::expects;
-use crate::options::{Absent, AppliedBy, Kind, SETTINGS, Setting};
+use crate::options::{Absent, Kind, Setting};
 
 /// The width of comments in characters.
 const WIDTH: usize = 100;
@@ -26,36 +24,6 @@ pub fn example() -> String {
                 write_key(&mut out, setting);
             }
         }
-    }
-    out
-}
-
-/// The table of all options in Markdown, for `config/guide/reference.md`.
-pub fn reference() -> String {
-    let mut out =
-        String::from("| option | value | default | reload | meaning |\n|---|---|---|---|---|\n");
-    for setting in SETTINGS {
-        let default = match (setting.absent, setting.kind) {
-            (_, Kind::Table | Kind::Tables | Kind::Inline) => String::new(),
-            (Absent::Default(text), _) => format!("`{text}`"),
-            (Absent::Required(_), _) => "required".into(),
-            (Absent::Optional(_) | Absent::Commented(_), _) => "–".into(),
-        };
-        let (name, value) = match setting.kind {
-            Kind::Table => (format!("**[{}]**", setting.path), String::new()),
-            Kind::Tables => (format!("**[[{}]]**", setting.path), String::new()),
-            kind => (format!("`{}`", setting.path), expects(kind)),
-        };
-        let reload = if setting.change == AppliedBy::Restart {
-            "new daemon"
-        } else {
-            ""
-        };
-        let meaning = setting.meaning.replace('|', "\\|");
-        write_line(
-            &mut out,
-            &format!("| {name} | {value} | {default} | {reload} | {meaning} |"),
-        );
     }
     out
 }

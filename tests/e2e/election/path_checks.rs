@@ -36,7 +36,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup).long(),
 ];
 
-const GUIDE: &str = include_str!("../../../config/guide/path-checks.md");
+const GUIDE: &str = include_str!("../../../config/guide/vips.md");
 
 /// Two more services: one that the kernel forwards, and one for UDP.
 const SERVICES: &str = "

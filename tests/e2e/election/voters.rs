@@ -26,10 +26,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(all_nodes_report_a_node_that_does_not_vote_yet).long(),
 ];
 
-const GUIDE: &str = concat!(
-    include_str!("../../../config/guide/procedures.md"),
-    include_str!("../../../config/guide/nodes.md")
-);
+const GUIDE: &str = include_str!("../../../config/guide/procedures.md");
 
 /// A little longer than a vote is valid with the default `hang_timeout`.
 const VOTE_VALIDITY: Duration = Duration::from_secs(3);

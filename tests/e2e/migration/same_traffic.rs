@@ -3,7 +3,7 @@
 //!
 //! Each program has a machine of its own. Clients and backends use its loopback interface, so all
 //! addresses are equal. A scenario returns what they see. "Differences from HAProxy" in
-//! `config/guide/migration.md` and `src/tools/import/README.md` has the reason for each difference.
+//! `config/guide/keywords.md` and `src/tools/import/README.md` has the reason for each difference.
 
 use std::fmt::Write as _;
 use std::io::{self, ErrorKind, Read, Write};

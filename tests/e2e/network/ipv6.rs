@@ -91,7 +91,7 @@ fn a_node_that_hangs_as_a_whole_is_fenced(sandbox: Sandbox) -> Outcome {
 }
 
 fn two_addresses_of_one_vip_move_together(sandbox: Sandbox) -> Outcome {
-    let page = include_str!("../../../config/guide/network.md");
+    let page = include_str!("../../../config/guide/vips.md");
     let example = guide::block(page, "## A pair with IPv4 and IPv6", "toml");
     let config = ConfigSource::Text(example.with_text("2001:db8::", "fd56::"));
     let lab = cluster::with_short_hang_timeout(sandbox)

@@ -34,7 +34,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(fail2ban_blocks_and_unblocks_a_client_with_the_action_of_the_guide).long(),
 ];
 
-const GUIDE: &str = include_str!("../../../config/guide/clients.md");
+const GUIDE: &str = include_str!("../../../config/guide/tasks.md");
 
 const SERVICE: &str = "
 [[service]]

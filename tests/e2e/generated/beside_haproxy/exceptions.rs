@@ -206,7 +206,7 @@ pub(super) fn find(
 
 pub(super) fn assert_that_the_guide_has_them() {
     let pages = [
-        include_str!("../../../../config/guide/migration.md"),
+        include_str!("../../../../config/guide/keywords.md"),
         include_str!("../../../../src/tools/import/README.md"),
     ];
     let tables = pages.map(|page| {
