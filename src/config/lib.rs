@@ -51,7 +51,7 @@ pub use chinthe_model::{Balance, ProxyHeader};
 pub use ipnet::IpNet;
 
 pub use self::changes::{Difference, admin_listeners_digest, difference, digest, hex};
-pub use self::documentation::{example, reference, schema};
+pub use self::documentation::{example, schema};
 pub use self::errors::{
     APPLY_COMMAND, ErrorReport, Excerpt, Failure, Invisible, Lint, Problem, Problems, did_you_mean,
     diff_command, is_control, list, printable, printable_lines, warnings,

@@ -117,14 +117,14 @@ pub(super) fn add<'a>(
             "chinthe_backend_transitions_total",
             &[("to", to.as_str())],
             |counts| counts.transitions[to as usize],
-            "Changes of this node's verdict on the backend.",
+            "Changes of the backend's health on this node.",
         );
     }
     table.add(
         "chinthe_backend_last_transition_timestamp_seconds",
         &[],
         |counts| counts.changed_at,
-        "When this node's verdict on the backend last changed, or the daemon started.",
+        "When the backend's health on this node last changed, or the daemon started.",
     );
     table.add(
         "chinthe_backend_downtime_seconds_total",
