@@ -147,8 +147,16 @@ fn every_file_has_a_description_and_a_name_with_a_meaning() {
 }
 
 #[test]
-fn each_path_on_the_map_can_be_opened_from_the_top_of_the_repository() {
-    let map = fs::read_to_string("src/README.md").expect("the map is UTF-8 text");
+fn each_path_on_the_map_and_in_the_pages_of_the_crates_can_be_opened_from_the_top_of_the_repository()
+ {
+    let directories = sources(Path::new("src")).into_iter();
+    let pages: BTreeSet<_> = directories
+        .map(|file| file.with_file_name("README.md"))
+        .collect();
+    let pages = pages.into_iter().chain(["src/TERMS.md".into()]);
+    let map: String = pages
+        .filter_map(|page| fs::read_to_string(page).ok())
+        .collect();
     let inline_code = map
         .lines()
         .flat_map(|line| line.split('`').skip(1).step_by(2));
@@ -160,15 +168,13 @@ fn each_path_on_the_map_can_be_opened_from_the_top_of_the_repository() {
         .into_iter()
         .filter(|path| !Path::new(path).exists())
         .collect();
-    assert!(missing.is_empty(), "src/README.md names {missing:#?}");
+    assert!(missing.is_empty(), "the pages name {missing:#?}");
 }
 
-/// Whether inline code names a file or a directory, and is neither a command nor a path on a node.
+/// Whether inline code is a path from the top of the repository.
 fn is_repository_path(code: &str) -> bool {
-    let ending = Path::new(code).extension();
-    let is_file =
-        ending.is_some_and(|ending| ["rs", "md", "toml"].iter().any(|known| ending == *known));
-    (is_file || code.contains('/')) && !code.contains(' ') && !code.starts_with(['/', '~'])
+    let tops = ["src/", "tests/", "config/", "dashboards/"];
+    tops.iter().any(|top| code.starts_with(top)) && !code.contains(' ')
 }
 
 #[test]
