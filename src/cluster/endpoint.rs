@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::ask::{
     Answer, Answers, AskId, Asker, Header, Outbox, Question, QuestionId, Responder, Subject,
@@ -143,22 +142,17 @@ impl<E: Table> Endpoint<E> {
                 subject,
                 offset,
             } => {
-                let (responder, outbox) = (&mut self.responder, &mut self.outbox);
-                if let Some(id) = responder.handle_request((from, address), id, offset, outbox, now)
-                {
-                    self.handle_question(id, subject, body, now);
+                let id = QuestionId {
+                    from,
+                    number: id,
+                    subject,
+                };
+                if (self.responder).handle_request(id, offset, address, &mut self.outbox, now) {
+                    self.handle_question(id, body, now);
                 }
             }
             Header::Wait { id } => self.asker.handle_wait(from, id, now),
-            Header::Page {
-                id,
-                offset,
-                length,
-                age_ms,
-            } => {
-                let made_at = now - Duration::from_millis(age_ms.into());
-                (self.asker).handle_page(from, id, (offset, length), body, made_at);
-            }
+            Header::Page(page) => self.asker.handle_page(from, page, body, now),
             Header::Push {
                 subject: Subject::Events,
             } => self.events.handle_push(from, body, now),
@@ -166,8 +160,8 @@ impl<E: Table> Endpoint<E> {
         }
     }
 
-    fn handle_question(&mut self, id: QuestionId, subject: Subject, body: &[u8], now: Time) {
-        match subject {
+    fn handle_question(&mut self, id: QuestionId, body: &[u8], now: Time) {
+        match id.subject {
             Subject::Overrides => self.answer(id, self.overrides.rows_for(body, now), now),
             Subject::Events => self.answer(id, self.events.rows_for(body, now), now),
             // The answer depends on a fetch from the asker, which this node has to know for that.
@@ -177,13 +171,13 @@ impl<E: Table> Endpoint<E> {
                     .confirmations
                     .owe(id, body, self.overrides.table.history())
                 {
-                    self.overrides.expect_rows(id.from, true);
+                    self.overrides.fetch_at_once(id.from);
                 }
             }
             Subject::Clients | Subject::Reload => {
                 let body = body.to_vec();
                 self.actions
-                    .push_back(Action::Answer(Question { id, subject, body }));
+                    .push_back(Action::Answer(Question { id, body }));
             }
         }
     }
@@ -191,7 +185,7 @@ impl<E: Table> Endpoint<E> {
     /// Pushes all remaining events, because the node stops. They explain why its VIPs have moved.
     pub fn flush(&mut self, now: Time) {
         while self.events.table.has_news() {
-            self.events.push(&self.peers, &mut self.outbox, false, now);
+            self.events.push(&self.peers, &mut self.outbox, now);
         }
     }
 }
@@ -237,7 +231,7 @@ impl<E: Table> Endpoint<E> {
             .extend(fingerprints.into_iter().flatten().map(Action::Publish));
         self.overrides.begin_due_fetch(&mut self.asker, now);
         self.events.begin_due_fetch(&mut self.asker, now);
-        self.events.push(&self.peers, &mut self.outbox, true, now);
+        self.events.push_if_due(&self.peers, &mut self.outbox, now);
     }
 
     fn confirm(&mut self, now: Time) {
@@ -245,8 +239,12 @@ impl<E: Table> Endpoint<E> {
         self.confirmations
             .ask(&self.peers, equal, &mut self.asker, now);
         let history = self.overrides.table.history();
-        for id in self.confirmations.take_answerable(history, &self.peers) {
+        for id in self.confirmations.take_answerable(history) {
             self.answer(id, Vec::new(), now);
+        }
+        // If such a node returns, its next request makes this one fetch again.
+        for id in self.confirmations.take_of_stopped_nodes(&self.peers) {
+            self.postpone(id);
         }
     }
 

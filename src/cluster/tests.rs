@@ -407,6 +407,56 @@ fn a_node_that_keeps_the_most_answers_lets_the_next_question_wait_and_drops_none
 }
 
 #[test]
+fn long_lists_of_clients_delay_no_command() {
+    let mut cluster = Cluster::new(2, 2);
+    cluster.nodes[1].forced.extend([keys::OVERRIDES.clear()]);
+    let (_, question) = cluster.ask(50 * SECOND);
+    cluster.answer(question, vec![7; 32 << 20]);
+    let stamp = cluster.block(1, None);
+    assert!(cluster.run_until(|cluster| cluster.unconfirmed(stamp).is_empty()) < SECOND);
+}
+
+#[test]
+fn more_long_answers_than_the_window_holds_take_turns_and_all_arrive() {
+    let mut cluster = Cluster::new(2, 2);
+    let asks = [(); 9].map(|()| cluster.ask(50 * SECOND));
+    // Each of these takes longer than a responder keeps an answer that is not requested.
+    cluster.copies = |number, _, _| usize::from(number % 3 != 0);
+    for (_, question) in asks {
+        cluster.answer(question, vec![7; 3 << 20]);
+    }
+    let time = cluster.run_until(|cluster| cluster.nodes[0].answers.len() == 9);
+    assert!(time > 3 * SECOND, "{time:?}");
+    assert!(asks.iter().all(|(ask, _)| cluster.result(*ask).0.is_ok()));
+}
+
+#[test]
+fn a_failed_fetch_for_a_confirmation_is_repeated() {
+    let mut cluster = Cluster::new(2, 2);
+    for node in &mut cluster.nodes {
+        node.forced.extend([keys::OVERRIDES.clear()]);
+    }
+    cluster.copies = |_, _, message| usize::from(!message.starts_with(br#"{"page""#));
+    let stamp = cluster.block(1, None);
+    cluster.run(3 * SECOND);
+    assert_eq!(cluster.unconfirmed(stamp), ["ha1"]);
+    cluster.copies = |_, _, _| 1;
+    assert!(cluster.run_until(|cluster| cluster.unconfirmed(stamp).is_empty()) < SECOND);
+}
+
+#[test]
+fn a_table_that_never_settles_is_still_fetched() {
+    let mut cluster = Cluster::new(2, 2);
+    cluster.run(2 * SECOND);
+    for number in 1..=24 {
+        cluster.nodes[0].endpoint.events().0.insert(number);
+        cluster.nodes[1].endpoint.events().0.insert(500 + number);
+        cluster.run(SECOND / 2);
+    }
+    assert!(cluster.nodes[1].endpoint.events().0.contains(&1));
+}
+
+#[test]
 fn a_starting_node_is_synced_when_it_has_the_largest_table_and_then_a_command_costs_little() {
     let mut cluster = Cluster::new(2, 1);
     for number in 1..MAX_OVERRIDES {

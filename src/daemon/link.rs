@@ -299,7 +299,7 @@ impl LinkTask {
     }
 
     fn pass_on(&self, question: chinthe_cluster::Question) -> Option<()> {
-        let server = self.servers.get(&question.subject)?;
+        let server = self.servers.get(&question.id.subject)?;
         let question = Question {
             from: self.names.get(&question.id.from)?.clone(),
             id: question.id,

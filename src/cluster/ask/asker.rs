@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::message::{Header, MAX_ANSWERS, MAX_QUESTION, Outbox, Subject};
+use super::message::{Header, MAX_ANSWERS, MAX_QUESTION, Outbox, Page, Subject};
 use crate::peer::{Peer, Peers};
 use chinthe_core::{MemberId, Time};
 
@@ -73,8 +73,10 @@ struct Transfer {
     length: usize,
     /// The requests since the node's last reply.
     tries: u8,
-    /// `None` while the next request waits for a place in the window.
-    retry_at: Option<Time>,
+    /// When the next request is due.
+    due_at: Time,
+    /// False while a due request waits for a place in the window.
+    is_sent: bool,
 }
 
 impl Transfer {
@@ -119,35 +121,30 @@ impl Asker {
         let ask = self.open.get_mut(&AskId(id));
         let transfer = ask.and_then(|ask| ask.pending.get_mut(&from));
         if let Some(transfer) = transfer.filter(|transfer| !transfer.needs_window()) {
-            transfer.tries = 0;
-            transfer.retry_at = Some(now + WAIT_INTERVAL);
+            (transfer.tries, transfer.due_at) = (0, now + WAIT_INTERVAL);
         }
     }
 
-    /// Takes the `page` at `offset` of an answer that has `length` bytes.
-    pub(crate) fn handle_page(
-        &mut self,
-        from: MemberId,
-        id: u64,
-        (offset, length): (usize, usize),
-        page: &[u8],
-        made_at: Time,
-    ) {
-        let Some(ask) = self.open.get_mut(&AskId(id)) else {
+    pub(crate) fn handle_page(&mut self, from: MemberId, page: Page, bytes: &[u8], now: Time) {
+        let Some(ask) = self.open.get_mut(&AskId(page.id)) else {
             return;
         };
         let transfer = ask.pending.get_mut(&from);
-        let Some(transfer) = transfer.filter(|one| one.received.bytes.len() == offset) else {
+        let Some(transfer) = transfer.filter(|one| one.received.bytes.len() == page.offset) else {
             return;
         };
-        if offset == 0 {
-            let Some(room) = ask.room.checked_sub(length) else {
+        if page.offset == 0 {
+            let Some(room) = ask.room.checked_sub(page.length) else {
                 return ask.finish(from, Err(NoAnswer::TooLarge));
             };
-            (ask.room, transfer.length, transfer.received.made_at) = (room, length, made_at);
+            (ask.room, transfer.length) = (room, page.length);
+            transfer.received.made_at = now - Duration::from_millis(page.age_ms.into());
+        } else if page.length != transfer.length {
+            // The responder has made another answer.
+            return ask.finish(from, Err(NoAnswer::Unreadable));
         }
-        transfer.received.bytes.extend(page);
-        (transfer.tries, transfer.retry_at) = (0, None);
+        transfer.received.bytes.extend(bytes);
+        (transfer.tries, transfer.due_at, transfer.is_sent) = (0, now, false);
         if transfer.received.bytes.len() >= transfer.length {
             let answer = std::mem::take(&mut transfer.received);
             ask.finish(from, Ok(answer));
@@ -156,35 +153,42 @@ impl Asker {
 
     /// Gives up the nodes that won't answer, and sends the requests that are due.
     pub(crate) fn send_requests(&mut self, peers: &Peers, outbox: &mut Outbox, now: Time) {
-        for ask in self.open.values_mut() {
-            ask.give_up(peers, now);
-        }
-        let transfers = self.open.values().flat_map(|ask| ask.pending.values());
-        let used = transfers.filter(|one| one.needs_window() && one.retry_at.is_some());
-        let mut free = WINDOW.saturating_sub(used.count());
+        let mut due = Vec::new();
+        let mut free = WINDOW;
         for (AskId(id), ask) in &mut self.open {
+            ask.give_up(peers, now);
             for (node, transfer) in &mut ask.pending {
-                match transfer.retry_at {
-                    Some(at) if now < at => continue,
-                    None if transfer.needs_window() && free == 0 => continue,
-                    None if transfer.needs_window() => free -= 1,
-                    _ => {}
+                if now >= transfer.due_at {
+                    transfer.is_sent = false;
+                    due.push((*id, ask.subject, &ask.question, node, transfer));
+                } else if transfer.needs_window() {
+                    free = free.saturating_sub(1);
                 }
-                transfer.tries += 1;
-                transfer.retry_at = Some(now + RETRY_INTERVAL);
-                if let Some(address) = peers.get(node).and_then(Peer::address) {
-                    let (id, subject, offset) = (*id, ask.subject, transfer.received.bytes.len());
-                    let body = if offset == 0 { &ask.question[..] } else { &[] };
-                    outbox.send(
-                        address,
-                        Header::Request {
-                            id,
-                            subject,
-                            offset,
-                        },
-                        body,
-                    );
-                }
+            }
+        }
+        // The transfers take turns, because a responder drops an answer that is not requested.
+        due.sort_by_key(|(.., transfer)| transfer.due_at);
+        for (id, subject, question, node, transfer) in due {
+            if transfer.needs_window() {
+                let Some(left) = free.checked_sub(1) else {
+                    continue;
+                };
+                free = left;
+            }
+            transfer.tries += 1;
+            (transfer.due_at, transfer.is_sent) = (now + RETRY_INTERVAL, true);
+            if let Some(address) = peers.get(node).and_then(Peer::address) {
+                let offset = transfer.received.bytes.len();
+                let body = if offset == 0 { &question[..] } else { &[] };
+                outbox.send(
+                    address,
+                    Header::Request {
+                        id,
+                        subject,
+                        offset,
+                    },
+                    body,
+                );
             }
         }
     }
@@ -198,7 +202,8 @@ impl Asker {
 
     pub(crate) fn deadline(&self) -> Option<Time> {
         let of_ask = |ask: &Ask| {
-            let retries = ask.pending.values().filter_map(|one| one.retry_at);
+            let retries =
+                (ask.pending.values()).filter_map(|one| one.is_sent.then_some(one.due_at));
             retries.fold(ask.late_at, Time::min)
         };
         self.open.values().map(of_ask).min()
@@ -213,7 +218,7 @@ impl Ask {
 
     fn give_up(&mut self, peers: &Peers, now: Time) {
         self.pending.retain(|node, transfer| {
-            let is_due = transfer.retry_at.is_some_and(|at| now >= at);
+            let is_due = now >= transfer.due_at;
             let reason = match peers.get(node) {
                 None => NoAnswer::Unreachable,
                 Some(Peer::OtherVersion) => NoAnswer::OtherVersion,

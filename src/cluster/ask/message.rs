@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// The longest question, in bytes. With its header it has to fit into one sealed message.
 pub(super) const MAX_QUESTION: usize = 60 << 10;
-/// The most bytes of the answers that a node keeps, and of those that it fetches for one question.
+/// The most bytes of the answers to one question. A node that keeps as many about a subject makes no
+/// further ones.
 pub(super) const MAX_ANSWERS: usize = 32 << 20;
 
 /// What a question is about. It selects the part of the other node that answers.
@@ -37,15 +38,20 @@ pub(crate) enum Header {
     },
     /// The responder runs, and has no answer yet.
     Wait { id: u64 },
-    /// The body is a part of an answer that has `length` bytes, and was made `age_ms` ago.
-    Page {
-        id: u64,
-        offset: usize,
-        length: usize,
-        age_ms: u32,
-    },
+    /// The body is a part of an answer.
+    Page(Page),
     /// The body has new rows of a table. It gets no reply.
     Push { subject: Subject },
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Page {
+    pub(super) id: u64,
+    pub(super) offset: usize,
+    /// Of the whole answer.
+    pub(super) length: usize,
+    /// How long ago the answer was made.
+    pub(super) age_ms: u32,
 }
 
 impl Header {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::message::{Header, MAX_ANSWERS, Outbox, Subject};
+use super::message::{Header, MAX_ANSWERS, Outbox, Page, Subject};
 use chinthe_core::{MemberId, Time};
 
 /// All nodes send their first page at once, so it is short: compressed, it fits into a datagram or two.
@@ -19,7 +19,9 @@ const MAX_QUESTIONS: usize = 4096;
 pub struct QuestionId {
     /// The node that asks.
     pub from: MemberId,
-    number: u64,
+    pub(crate) number: u64,
+    /// Which part of this node has to answer.
+    pub subject: Subject,
 }
 
 /// Another node's question.
@@ -27,8 +29,6 @@ pub struct QuestionId {
 pub struct Question {
     /// For [`Endpoint::answer`](crate::Endpoint::answer).
     pub id: QuestionId,
-    /// Which part of this node has to answer.
-    pub subject: Subject,
     /// As the asker has passed it.
     pub body: Vec<u8>,
 }
@@ -47,30 +47,29 @@ struct Kept {
 }
 
 impl Responder {
-    /// Replies to a request for the page at `offset`. Returns an id if the question is new, and has to
-    /// be passed on.
+    /// Replies to a request for the page at `offset`. Returns whether the question is new, and has to be
+    /// passed on.
     pub(crate) fn handle_request(
         &mut self,
-        (from, reply_to): (MemberId, SocketAddr),
-        number: u64,
+        id: QuestionId,
         offset: usize,
+        reply_to: SocketAddr,
         outbox: &mut Outbox,
         now: Time,
-    ) -> Option<QuestionId> {
-        let id = QuestionId { from, number };
+    ) -> bool {
         if let Some(kept) = self.kept.get_mut(&id) {
             (kept.reply_to, kept.until) = (reply_to, now + KEEP_TIME);
-            kept.reply(number, offset, outbox, now);
-            return None;
+            kept.reply(id.number, offset, outbox, now);
+            return false;
         }
         // A new answer would not fit the pages that the asker has.
         if offset > 0 {
-            return None;
+            return false;
         }
         // Dropping an answer for a new one could keep all askers from finishing.
-        if self.is_full() {
-            outbox.send(reply_to, Header::Wait { id: number }, &[]);
-            return None;
+        if self.is_full_for(id.subject) {
+            outbox.send(reply_to, Header::Wait { id: id.number }, &[]);
+            return false;
         }
         let kept = Kept {
             reply_to,
@@ -78,7 +77,7 @@ impl Responder {
             answer: None,
         };
         self.kept.insert(id, kept);
-        Some(id)
+        true
     }
 
     pub(crate) fn answer(
@@ -107,8 +106,10 @@ impl Responder {
         self.kept.values().map(|kept| kept.until).min()
     }
 
-    fn is_full(&self) -> bool {
-        let answers = self.kept.values().flat_map(|kept| &kept.answer);
+    /// Each subject has its own bytes, so that long lists of clients delay no command.
+    fn is_full_for(&self, subject: Subject) -> bool {
+        let kept = self.kept.iter().filter(|(id, _)| id.subject == subject);
+        let answers = kept.flat_map(|(_, kept)| &kept.answer);
         let bytes: usize = answers.map(|(bytes, _)| bytes.len()).sum();
         self.kept.len() >= MAX_QUESTIONS || bytes >= MAX_ANSWERS
     }
@@ -120,12 +121,12 @@ impl Kept {
             return outbox.send(self.reply_to, Header::Wait { id }, &[]);
         };
         if let Some(rest) = bytes.get(offset..) {
-            let header = Header::Page {
+            let header = Header::Page(Page {
                 id,
                 offset,
                 length: bytes.len(),
                 age_ms: now.since(*made_at).as_millis() as u32,
-            };
+            });
             let size = if offset == 0 { FIRST_PAGE } else { PAGE };
             outbox.send(self.reply_to, header, &rest[..rest.len().min(size)]);
         }

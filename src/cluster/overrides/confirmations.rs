@@ -74,19 +74,23 @@ impl Confirmations {
         })
     }
 
-    /// Removes the questions about commands that this node applies by now, and those of stopped nodes.
-    /// Returns the former.
-    pub(crate) fn take_answerable(
-        &mut self,
-        own: &OverrideHistory,
-        peers: &Peers,
-    ) -> Vec<QuestionId> {
-        let mut answerable = Vec::new();
+    /// Removes the questions about commands that this node applies by now. Its history takes a stamp only
+    /// together with all rows that differed, so it has the command or a later one that replaces it.
+    pub(crate) fn take_answerable(&mut self, own: &OverrideHistory) -> Vec<QuestionId> {
+        self.take_where(|_, stamp| own.has_seen(stamp))
+    }
+
+    pub(crate) fn take_of_stopped_nodes(&mut self, peers: &Peers) -> Vec<QuestionId> {
+        self.take_where(|node, _| !peers.contains_key(&node))
+    }
+
+    fn take_where(&mut self, test: impl Fn(MemberId, OverrideStamp) -> bool) -> Vec<QuestionId> {
+        let mut taken = Vec::new();
         self.owed.retain(|node, (id, stamp)| {
-            let is_applied = own.has_seen(*stamp);
-            answerable.extend(is_applied.then_some(*id));
-            !is_applied && peers.contains_key(node)
+            let is_taken = test(*node, *stamp);
+            taken.extend(is_taken.then_some(*id));
+            !is_taken
         });
-        answerable
+        taken
     }
 }

@@ -17,6 +17,8 @@ const SLOW_FETCH: Duration = Duration::from_millis(250);
 const MERGE_TIME: Duration = Duration::from_millis(20);
 /// Enough for the largest table on a slow link.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
+/// A table that never settles publishes its fingerprint after this many of its settling times.
+const MAX_SETTLING_TIMES: u32 = 10;
 /// The shortest time between two pushes.
 const PUSH_INTERVAL: Duration = Duration::from_millis(100);
 /// In a large cluster the time between two pushes is this much for each peer. So a node receives at most
@@ -28,9 +30,11 @@ pub(crate) struct Replica<T> {
     pub(crate) table: T,
     subject: Subject,
     sources: BTreeMap<MemberId, Source>,
-    /// The table's fingerprint, and when it may be published.
-    fingerprint: (u64, Time),
+    fingerprint: u64,
     published: Option<u64>,
+    /// When the fingerprint last changed, and when it first differed from the published one.
+    changed_at: Time,
+    unpublished_since: Time,
     may_fetch_at: Time,
     may_push_at: Time,
 }
@@ -38,11 +42,13 @@ pub(crate) struct Replica<T> {
 impl<T: Table> Replica<T> {
     pub(crate) fn new(subject: Subject, table: T) -> Self {
         Self {
-            fingerprint: (table.fingerprint(), Time::ZERO),
+            fingerprint: table.fingerprint(),
             table,
             subject,
             sources: BTreeMap::new(),
             published: None,
+            changed_at: Time::ZERO,
+            unpublished_since: Time::ZERO,
             may_fetch_at: Time::ZERO,
             may_push_at: Time::ZERO,
         }
@@ -52,8 +58,11 @@ impl<T: Table> Replica<T> {
     /// one if it has to be published.
     pub(crate) fn compare(&mut self, key: &Json<u64>, peers: &Peers, now: Time) -> Option<Pair> {
         let own = self.table.fingerprint();
-        if own != self.fingerprint.0 {
-            self.fingerprint = (own, now + T::SETTLING_TIME);
+        if own != self.fingerprint {
+            if self.published == Some(self.fingerprint) {
+                self.unpublished_since = now;
+            }
+            (self.fingerprint, self.changed_at) = (own, now);
         }
         self.sources.retain(|id, _| peers.contains_key(id));
         for (id, peer) in peers {
@@ -66,19 +75,18 @@ impl<T: Table> Replica<T> {
     }
 
     fn publish_at(&self) -> Option<Time> {
-        let (fingerprint, settled_at) = self.fingerprint;
+        let settled_at = self.changed_at + T::SETTLING_TIME;
+        let latest = self.unpublished_since + T::SETTLING_TIME * MAX_SETTLING_TIMES;
         match self.published {
             None => Some(Time::ZERO),
-            Some(published) => (published != fingerprint).then_some(settled_at),
+            Some(published) => (published != self.fingerprint).then_some(settled_at.min(latest)),
         }
     }
 
-    /// Records that `node` has rows that this node lacks. With `is_urgent`, an operator waits for them.
-    pub(crate) fn expect_rows(&mut self, node: MemberId, is_urgent: bool) {
+    /// Fetches from `node` before all others, because an operator waits for its rows.
+    pub(crate) fn fetch_at_once(&mut self, node: MemberId) {
         self.sources.entry(node).or_default().has_more = true;
-        if is_urgent {
-            self.may_fetch_at = Time::ZERO;
-        }
+        self.may_fetch_at = Time::ZERO;
     }
 
     pub(crate) fn begin_due_fetch(&mut self, asker: &mut Asker, now: Time) {
@@ -108,11 +116,15 @@ impl<T: Table> Replica<T> {
         self.may_fetch_at = self.may_fetch_at.min(now + MERGE_TIME);
     }
 
-    /// Sends the next new rows to all peers, unless the last push was just now and this one `may_wait`.
-    pub(crate) fn push(&mut self, peers: &Peers, outbox: &mut Outbox, may_wait: bool, now: Time) {
-        if (!may_wait || now >= self.may_push_at)
-            && let Some(rows) = self.table.take_news(now)
-        {
+    pub(crate) fn push_if_due(&mut self, peers: &Peers, outbox: &mut Outbox, now: Time) {
+        if now >= self.may_push_at {
+            self.push(peers, outbox, now);
+        }
+    }
+
+    /// Sends the next new rows to all peers.
+    pub(crate) fn push(&mut self, peers: &Peers, outbox: &mut Outbox, now: Time) {
+        if let Some(rows) = self.table.take_news(now) {
             let (subject, rows) = (self.subject, to_json(&rows));
             for address in peers.values().filter_map(Peer::address) {
                 outbox.send(address, Header::Push { subject }, &rows);
@@ -123,7 +135,7 @@ impl<T: Table> Replica<T> {
 
     pub(crate) fn handle_push(&mut self, from: MemberId, rows: &[u8], now: Time) {
         if !self.merge(from, rows, now) {
-            self.expect_rows(from, false);
+            self.sources.entry(from).or_default().has_more = true;
         }
     }
 

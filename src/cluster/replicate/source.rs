@@ -1,4 +1,13 @@
 //! How one other node's table compares with this node's, and when to fetch from it.
+//!
+//! | the other node | the next fetch |
+//! |---|---|
+//! | has shown that it has more, by a question or by a push with a gap | now |
+//! | publishes another fingerprint, whose rows this node has not fetched | now |
+//! | publishes another fingerprint, although this node has fetched its rows | after [`RETRY_INTERVAL`] |
+//! | publishes this node's fingerprint, or none | none |
+//!
+//! Only one fetch from a node runs at a time, and [`FAILURE_PAUSE`] follows a failed one.
 
 use std::time::Duration;
 
@@ -19,13 +28,19 @@ pub(super) struct Source {
     covered: Option<u64>,
     /// This node's fingerprint and the published one if they differ, and since when both are unchanged.
     difference: Option<((u64, u64), Time)>,
-    /// During a fetch: the published fingerprint at its beginning.
-    fetching: Option<Option<u64>>,
+    fetching: Option<Fetch>,
     /// When the last fetch ended.
     pub(super) tried_at: Time,
     has_failed: bool,
     /// The node has rows that this one lacks, whatever its fingerprint is.
     pub(super) has_more: bool,
+}
+
+/// What the source had when a running fetch began.
+#[derive(Debug, Clone, Copy, Default)]
+struct Fetch {
+    published: Option<u64>,
+    had_more: bool,
 }
 
 impl Source {
@@ -70,14 +85,19 @@ impl Source {
     }
 
     pub(super) fn begin_fetch(&mut self) {
-        (self.fetching, self.has_more) = (Some(self.published), false);
+        self.fetching = Some(Fetch {
+            published: self.published,
+            had_more: std::mem::take(&mut self.has_more),
+        });
     }
 
     pub(super) fn end_fetch(&mut self, is_whole: bool, now: Time) {
-        let published = self.fetching.take().flatten();
+        let fetch = self.fetching.take().unwrap_or_default();
         (self.tried_at, self.has_failed) = (now, !is_whole);
         if is_whole {
-            self.covered = published.or(self.covered);
+            self.covered = fetch.published.or(self.covered);
+        } else {
+            self.has_more |= fetch.had_more;
         }
     }
 

@@ -20,6 +20,7 @@ use chinthe_health::HealthReport;
 use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
 use chinthe_report::admin::{AdoptRequest, AdoptResult, OverrideRequest, OverrideResult};
+use chinthe_wire::text_hash;
 
 /// How many notifications fit into the inbox of the control loop, which handles this many within a
 /// few milliseconds. Further ones are dropped, unless they have a [`NotificationSubject`]: the
@@ -88,7 +89,12 @@ enum NotificationSubject {
     Notified(VipId),
     Agent(BackendId, SocketAddr),
     Directory,
-    Namesake { is_younger: bool },
+    /// The hash of the key.
+    Published(u64),
+    LinkNews,
+    Namesake {
+        is_younger: bool,
+    },
 }
 
 /// The notifications that did not fit into the inbox's queue and must not be lost: the latest one
@@ -110,6 +116,11 @@ impl DriverNotification {
                 NotificationSubject::Agent(agent.backend, agent.address)
             }
             Self::Gossip(gossip::Report::Directory(_)) => NotificationSubject::Directory,
+            Self::Link(LinkReport::Publish((key, _))) => {
+                NotificationSubject::Published(text_hash(key))
+            }
+            // The next fetch repeats the rows of a dropped one.
+            Self::Link(LinkReport::News(_)) => NotificationSubject::LinkNews,
             Self::Gossip(gossip::Report::NameTaken { younger, .. }) => {
                 NotificationSubject::Namesake {
                     is_younger: *younger,

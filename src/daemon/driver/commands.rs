@@ -92,6 +92,9 @@ impl Driver {
 
     /// Replies to each command whose override has reached the disk and the other nodes.
     pub(super) fn answer_confirmed_commands(&mut self) {
+        if self.services.does_old_daemon_admit_clients() {
+            return;
+        }
         let name = &self.node.identity.name;
         // At the time of the last decision, the roster has each dead member as dead.
         let now = self.round.woke_at();

@@ -202,6 +202,7 @@ impl Driver {
         self.carry_out_core_outputs();
         // Read the guard's reports that arrived during the start, because they don't wake the loop.
         self.read_guard_reports();
+        self.network.update_link(&self.core, clock::now());
         self.publish_snapshot();
         self.admin.pause.send_replace(false);
         Ok(())
@@ -592,7 +593,9 @@ impl Driver {
         if network.view.has_other_overrides() && self.services.has_outdated_pools {
             self.services.update_backend_pools(core.services(), node);
         }
-        network.update_link(core, now);
+        if !self.services.does_old_daemon_admit_clients() {
+            network.update_link(core, now);
+        }
     }
 
     fn log_state_changes(&mut self) {

@@ -288,6 +288,12 @@ impl Services {
             .min()
     }
 
+    /// Whether the proxy is still paused after an upgrade. The old daemon then admits the clients with its
+    /// last pools, so no new override applies yet.
+    pub(crate) fn does_old_daemon_admit_clients(&self) -> bool {
+        (self.incoming.as_ref()).is_some_and(IncomingConnections::is_proxy_paused)
+    }
+
     /// Passes this node's `shares` of the backends' `max_connections` to the proxy. Returns the number
     /// of clients at each backend as an input, if the core has asked for it.
     pub(crate) fn exchange_shares_and_loads(&mut self, shares: &BackendShares) -> Option<Input> {
@@ -300,9 +306,7 @@ impl Services {
         // The connections may belong to a removed service, which has no pool yet.
         self.has_outdated_pools |= arrived.is_some();
         // A count of only a part of the connections would give their places to other nodes.
-        if !self.owes_loads
-            || (self.incoming.as_ref()).is_some_and(IncomingConnections::is_proxy_paused)
-        {
+        if !self.owes_loads || self.does_old_daemon_admit_clients() {
             return None;
         }
         self.owes_loads = false;
