@@ -41,8 +41,11 @@ impl Table for Numbers {
         self.0.difference(summary).copied().collect()
     }
 
-    /// No node takes a number above 1000 from another.
+    /// No node takes a number above 1000 from another, and `u64::MAX` fails the merge.
     fn merge(&mut self, _: MemberId, rows: Vec<u64>, _: Time) -> Merged {
+        if rows.contains(&u64::MAX) {
+            return Merged::Incomplete;
+        }
         self.0.extend(rows.into_iter().filter(|row| *row <= 1000));
         Merged::Whole
     }
@@ -73,6 +76,9 @@ struct Cluster {
     copies: Copies,
     messages: usize,
     bytes: usize,
+    /// The sender and the first line of each message.
+    headers: Vec<(usize, String)>,
+    is_gossip_live: bool,
 }
 
 fn name(index: usize) -> String {
@@ -150,6 +156,8 @@ impl Cluster {
             copies: |_, _, _| 1,
             messages: 0,
             bytes: 0,
+            headers: Vec::new(),
+            is_gossip_live: true,
         };
         cluster.run(STEP * 5);
         cluster
@@ -197,7 +205,7 @@ impl Cluster {
             let entry = Entry {
                 address: address(other),
                 generation: 1,
-                live: true,
+                live: self.is_gossip_live,
                 values: Arc::new(node.values.clone()),
             };
             (other != index && node.runs).then(|| (name(other), entry))
@@ -230,7 +238,9 @@ impl Cluster {
             let node = &mut self.nodes[index];
             match action {
                 Action::Send(to, message) => self.send(index, to, &message),
-                Action::Publish(pair) => node.values.extend([pair]),
+                Action::Publish(pair) => node
+                    .values
+                    .extend([pair].into_iter().chain(node.forced.clone())),
                 Action::Report(news) => {
                     for input in node.view.handle_news(news) {
                         node.core.record(input, now);
@@ -245,6 +255,12 @@ impl Cluster {
     fn send(&mut self, from: usize, to: SocketAddr, message: &[u8]) {
         assert!(message.len() < 1 << 16);
         (self.messages, self.bytes) = (self.messages + 1, self.bytes + message.len());
+        let header = message
+            .split(|byte| *byte == b'\n')
+            .next()
+            .unwrap_or_default();
+        self.headers
+            .push((from, String::from_utf8_lossy(header).into()));
         let to = (0..self.nodes.len()).find(|one| address(*one) == to);
         let to = to.expect("a node");
         for _ in 0..(self.copies)(self.messages, (from, to), message) {
@@ -291,6 +307,41 @@ impl Cluster {
         node.core.record(Input::Command { target, entry }, self.now);
         node.view.record_command(stamp);
         stamp
+    }
+
+    /// Ends a block by a command on the first node, which then evicts that end.
+    fn unblock_and_evict(&mut self, number: usize) {
+        let core = &mut self.nodes[0].core;
+        core.reload(
+            Settings {
+                kept_override_ends: 0,
+                ..settings(0)
+            },
+            self.now,
+        );
+        let stamp = core.overrides().next_stamp(WALL_CLOCK, id(0));
+        let (target, entry) = (
+            client(number),
+            Override::new(OverrideValue::Blocked(false), stamp),
+        );
+        core.record(Input::Command { target, entry }, self.now);
+        self.run(SECOND);
+    }
+
+    /// No node shows the fingerprint of its overrides.
+    fn hide_fingerprints(&mut self) {
+        for node in &mut self.nodes {
+            node.forced.extend([keys::OVERRIDES.clear()]);
+        }
+        self.run(2 * STEP);
+    }
+
+    fn count_requests(&self, from: usize, subject: &str) -> usize {
+        let is_request = |text: &str| text.contains(subject) && text.contains(r#""offset":0"#);
+        self.headers
+            .iter()
+            .filter(|(sender, text)| *sender == from && is_request(text))
+            .count()
     }
 
     fn unconfirmed(&self, stamp: OverrideStamp) -> Vec<&str> {
@@ -409,7 +460,7 @@ fn a_node_that_keeps_the_most_answers_lets_the_next_question_wait_and_drops_none
 #[test]
 fn long_lists_of_clients_delay_no_command() {
     let mut cluster = Cluster::new(2, 2);
-    cluster.nodes[1].forced.extend([keys::OVERRIDES.clear()]);
+    cluster.hide_fingerprints();
     let (_, question) = cluster.ask(50 * SECOND);
     cluster.answer(question, vec![7; 32 << 20]);
     let stamp = cluster.block(1, None);
@@ -433,15 +484,150 @@ fn more_long_answers_than_the_window_holds_take_turns_and_all_arrive() {
 #[test]
 fn a_failed_fetch_for_a_confirmation_is_repeated() {
     let mut cluster = Cluster::new(2, 2);
-    for node in &mut cluster.nodes {
-        node.forced.extend([keys::OVERRIDES.clear()]);
-    }
+    cluster.hide_fingerprints();
     cluster.copies = |_, _, message| usize::from(!message.starts_with(br#"{"page""#));
     let stamp = cluster.block(1, None);
     cluster.run(3 * SECOND);
     assert_eq!(cluster.unconfirmed(stamp), ["ha1"]);
     cluster.copies = |_, _, _| 1;
     assert!(cluster.run_until(|cluster| cluster.unconfirmed(stamp).is_empty()) < SECOND);
+}
+
+#[test]
+fn a_node_that_gets_no_message_confirms_nothing() {
+    let mut cluster = Cluster::new(2, 2);
+    cluster.copies = |_, _, _| 0;
+    let stamp = cluster.block(1, None);
+    cluster.run(CONFIRMATION_TIMEOUT + SECOND);
+    assert_eq!(cluster.unconfirmed(stamp), ["ha1"]);
+}
+
+#[test]
+fn a_command_is_confirmed_although_its_node_has_seemed_dead_for_a_moment() {
+    let mut cluster = Cluster::new(2, 2);
+    cluster.hide_fingerprints();
+    cluster.copies = |_, _, message| usize::from(!message.starts_with(br#"{"page""#));
+    let stamp = cluster.block(1, None);
+    cluster.run(SECOND / 2);
+    cluster.nodes[1]
+        .endpoint
+        .update(NodeState::default(), cluster.now);
+    cluster.run(2 * STEP);
+    cluster.nodes[1].view.set_directory(Directory::default());
+    cluster.copies = |_, _, _| 1;
+    assert!(cluster.run_until(|cluster| cluster.unconfirmed(stamp).is_empty()) < SECOND);
+}
+
+#[test]
+fn the_pages_of_two_answers_are_never_joined() {
+    let mut cluster = Cluster::new(2, 2);
+    cluster.copies = |_, _, _| 0;
+    let ask = cluster.begin_ask(Vec::new(), SECOND);
+    for (offset, length) in [(0, 4), (2, 5)] {
+        let header =
+            format!(r#"{{"page":{{"id":0,"offset":{offset},"length":{length},"age_ms":0}}}}"#);
+        let page = format!("{header}\nab");
+        (cluster.nodes[0].endpoint).receive(id(1), address(1), page.as_bytes(), cluster.now);
+    }
+    assert_eq!(cluster.result(ask).0, Err(NoAnswer::Unreadable));
+    let request = b"{\"request\":{\"id\":9,\"subject\":\"clients\",\"offset\":2}}\n";
+    (cluster.nodes[1].endpoint).receive(id(0), address(0), request, cluster.now);
+    cluster.run(STEP);
+    assert_eq!(cluster.nodes[1].questions, []);
+}
+
+#[test]
+fn a_starting_node_fetches_the_table_that_all_others_have_only_once() {
+    let mut cluster = Cluster::new(5, 4);
+    cluster.block(1, None);
+    cluster.run(CONFIRMATION_TIMEOUT);
+    cluster.copies = |_, (_, to), _| usize::from(to != 4);
+    cluster.nodes[4].runs = true;
+    cluster.run(5 * STEP);
+    assert_eq!(cluster.count_requests(4, "overrides"), 1);
+    cluster.copies = |_, _, _| 1;
+    cluster.run_until(|cluster| cluster.is_synced(4));
+    assert_eq!(
+        cluster.count_requests(4, "overrides"),
+        2,
+        "one was repeated"
+    );
+}
+
+#[test]
+fn an_exact_expiry_replaces_an_estimated_one() {
+    let mut cluster = Cluster::new(2, 1);
+    cluster.block(1, Some(20 * SECOND));
+    let (target, exact) = cluster.nodes[0].core.overrides().iter().next().expect("it");
+    let (target, ends_at) = (target.clone(), exact.expires_at.expect("an end"));
+    let entry = Override {
+        expires_at: Some(ends_at + 3600 * SECOND),
+        is_expiry_estimated: true,
+        ..exact.clone()
+    };
+    (cluster.nodes[1].core).record(Input::Override { target, entry }, cluster.now);
+    cluster.run(CONFIRMATION_TIMEOUT);
+    cluster.nodes[1].runs = true;
+    cluster.run(SECOND);
+    let deadline = cluster.nodes[1].core.overrides().deadline(cluster.now);
+    assert!(deadline.is_some_and(|at| at.since(ends_at) <= STEP));
+}
+
+#[test]
+fn an_evicted_end_removes_only_its_own_override() {
+    let mut cluster = Cluster::new(2, 2);
+    for number in [1, 2] {
+        cluster.block(number, None);
+    }
+    cluster.run(SECOND);
+    cluster.unblock_and_evict(2);
+    for node in &cluster.nodes {
+        assert!(
+            node.core
+                .overrides()
+                .iter()
+                .map(|(target, _)| target)
+                .eq([&client(1)])
+        );
+    }
+}
+
+#[test]
+fn a_node_with_an_equal_table_learns_of_an_eviction_and_passes_it_on() {
+    let mut cluster = Cluster::new(3, 2);
+    cluster.block(1, None);
+    cluster.run(SECOND);
+    cluster.nodes[1].runs = false;
+    cluster.run(CONFIRMATION_TIMEOUT);
+    cluster.unblock_and_evict(1);
+    cluster.nodes[2].runs = true;
+    cluster.run(SECOND);
+    (cluster.nodes[0].runs, cluster.nodes[1].runs) = (false, true);
+    cluster.run(3 * SECOND);
+    assert_eq!([1, 2].map(|index| cluster.count_overrides(index)), [0, 0]);
+}
+
+#[test]
+fn a_fetch_that_keeps_failing_pauses_and_is_reported_while_gossip_works() {
+    let mut cluster = Cluster::new(2, 2);
+    cluster.nodes[0].endpoint.events().0.insert(u64::MAX);
+    cluster.run(32 * SECOND);
+    assert!((50..=64).contains(&cluster.count_requests(1, "events")));
+    assert_eq!(cluster.differing(1), [(id(0), Subject::Events)]);
+    cluster.is_gossip_live = false;
+    cluster.run(2 * STEP);
+    assert_eq!(cluster.differing(1), []);
+}
+
+#[test]
+fn the_values_of_a_daemon_that_has_left_say_nothing_about_its_successor() {
+    let entry = Entry {
+        address: address(1),
+        generation: 1,
+        live: true,
+        values: Arc::new([keys::STATE.write(publish::LEFT)].into()),
+    };
+    assert_eq!(Peer::new(Some(&entry)), Peer::Unknown);
 }
 
 #[test]
@@ -510,10 +696,7 @@ fn a_node_confirms_a_command_only_when_its_control_loop_has_applied_it() {
 #[test]
 fn commands_are_confirmed_without_any_published_fingerprint() {
     let mut cluster = Cluster::new(2, 2);
-    for (node, fingerprint) in cluster.nodes.iter_mut().zip([1, 2]) {
-        node.forced.extend([keys::OVERRIDES.write(&fingerprint)]);
-    }
-    cluster.run(SECOND);
+    cluster.hide_fingerprints();
     let stamp = cluster.block(1, None);
     let time = cluster.run_until(|cluster| cluster.unconfirmed(stamp).is_empty());
     assert!(
