@@ -17,7 +17,9 @@ use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
 
 use super::attachments::{Incoming, Outgoing};
+use crate::model::clock::now;
 use crate::model::record::Bytes;
+use chinthe_model::Time;
 
 /// A connection has failed after this many keepalive probes without an answer.
 const KEEPALIVES: u32 = 3;
@@ -503,6 +505,10 @@ pub(crate) struct Pipes {
     /// Each pipe holds a clone, so the reference count is the number of pipes plus one.
     existing: Arc<()>,
     max: usize,
+    /// The size of each pipe in bytes.
+    size: usize,
+    /// No pipe is opened before this time, because the kernel has just refused one.
+    paused_until: Time,
 }
 
 #[derive(Debug)]
@@ -527,6 +533,8 @@ impl Pipes {
             idle: Vec::new(),
             existing: Arc::new(()),
             max,
+            size: PIPE_SIZE,
+            paused_until: Time::ZERO,
         }
     }
 
@@ -535,13 +543,21 @@ impl Pipes {
         if let Some(pipe) = self.idle.pop() {
             return Some(pipe);
         }
-        if Arc::strong_count(&self.existing) > self.max {
+        if Arc::strong_count(&self.existing) > self.max || now() < self.paused_until {
             return None;
         }
+        let pipe = self.open();
+        if pipe.is_none() {
+            self.paused_until = now() + PIPE_PAUSE;
+        }
+        pipe
+    }
+
+    fn open(&self) -> Option<Pipe> {
         let (read_end, write_end) = pipe_with(PipeFlags::NONBLOCK | PipeFlags::CLOEXEC).ok()?;
-        // The kernel refuses this to unprivileged users with many pipes. The pipe then keeps its
-        // default size.
-        let _ = fcntl_setpipe_size(&write_end, PIPE_SIZE);
+        // Beyond `fs.pipe-user-pages-soft` the kernel refuses this, and the pipe may have only two
+        // pages. A copy through the worker's buffer is faster than such a pipe.
+        fcntl_setpipe_size(&write_end, self.size).ok()?;
         Some(Pipe {
             read_end,
             write_end,
@@ -558,6 +574,9 @@ impl Pipes {
 /// Size of a pipe in bytes: the default limit for unprivileged users (`fs.pipe-max-size`). A smaller
 /// pipe needs more system calls, and so more processor time for each byte.
 pub(crate) const PIPE_SIZE: usize = 1024 * 1024;
+
+/// How long a worker opens no pipe after the kernel has refused one. Each attempt costs four system calls.
+const PIPE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Pipes per worker. Without a free pipe, data is copied.
 pub(crate) const MAX_PIPES: usize = 64;
@@ -600,6 +619,25 @@ mod tests {
         pipes.give_back(second);
         assert!(pipes.take().is_some());
         drop(third);
+    }
+
+    #[test]
+    fn a_pipe_that_cannot_be_enlarged_is_closed_and_the_next_attempt_waits() {
+        let mut pipes = Pipes::new(3);
+        let large = pipes.take().unwrap();
+        // The kernel refuses this size also to root.
+        pipes.size = usize::MAX;
+        assert!(pipes.take().is_none());
+        assert_eq!(Arc::strong_count(&pipes.existing), 2);
+        assert!(pipes.paused_until > Time::ZERO && pipes.paused_until <= now() + PIPE_PAUSE);
+
+        pipes.size = PIPE_SIZE;
+        pipes.paused_until = now() + Duration::from_secs(3600);
+        pipes.give_back(large);
+        let _large = pipes.take().unwrap();
+        assert!(pipes.take().is_none());
+        pipes.paused_until = now();
+        assert!(pipes.take().is_some());
     }
 
     #[test]
