@@ -3,6 +3,7 @@
 mod clients;
 mod connect_failures;
 mod connection_log;
+mod datagrams;
 mod distribution;
 mod endings;
 mod handover;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::{datagram, side};
+use super::{datagram, replies, side};
 use crate::model::plan::ServiceIndex;
 use crate::model::report::{ReportLimiter, SampleLimiter};
 use crate::model::routes::Routes;
@@ -65,9 +65,20 @@ pub fn listen_udp(
     socket.set_reuse_port(true)?;
     socket.set_nonblocking(true)?;
     socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
-    datagram::request_targets(&socket, address)?;
+    datagram::request_routes(&socket, address)?;
+    prepare_for_runs(&socket);
     bind(&socket, address)?;
     Ok(socket)
+}
+
+/// Lets a UDP listener receive and send runs of datagrams in one piece.
+pub(crate) fn prepare_for_runs(listener: &Socket) {
+    datagram::request_runs(listener);
+    let size = listener.send_buffer_size();
+    if size.is_ok_and(|size| size < replies::SEND_BUFFER) {
+        // The kernel doubles the number. The call cannot fail on an open socket.
+        let _ = listener.set_send_buffer_size(replies::SEND_BUFFER / 2);
+    }
 }
 
 /// Checks that no process, including this one, listens at `address`. The error is

@@ -7,5 +7,6 @@ pub(crate) mod flow;
 pub(crate) mod listener;
 mod neighbour;
 mod read_ahead;
+pub(crate) mod replies;
 pub(crate) mod side;
 pub(crate) mod token;

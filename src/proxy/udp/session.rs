@@ -27,13 +27,11 @@ use crate::model::report::{ConnectFailure, Rejection};
 use crate::ports::range::PortRange;
 use crate::socket::attachments::{Incoming, Outgoing};
 use crate::socket::connect::{StartError, start_error};
-use crate::socket::datagram;
+use crate::socket::datagram::{self, Batch, Message};
 use crate::socket::listener::{Listener, ListenerId};
+use crate::socket::replies::Delivery;
 use chinthe_config::Transport;
 use chinthe_model::{PoolTarget, Time};
-
-/// Datagrams from one socket before the others get their turn.
-pub(crate) const DATAGRAMS_PER_TURN: usize = 64;
 
 /// The longest datagram that a session keeps for the next backend, in bytes.
 const LONGEST_KEPT: usize = 1500;
@@ -154,9 +152,10 @@ impl BackendSide {
         }
     }
 
-    /// Level-triggered, which mio lacks, so `relay_answers` can leave datagrams in the socket.
-    /// It stops after the last missing answer, which saves one failing `recv` for each query.
+    /// Prepares the socket for this worker's turns. It is level-triggered, which mio lacks, so a turn
+    /// can leave datagrams in it.
     fn register(&self, token: Token, context: &WorkerContext) -> io::Result<()> {
+        datagram::request_runs(&self.socket);
         let data = EventData::new_u64(token.0 as u64);
         Ok(epoll::add(
             &context.registry,
@@ -317,74 +316,108 @@ impl Session {
         self.backend.register(self.token, context)
     }
 
-    /// Passes a datagram of the client on. Fails if no backend is left.
-    pub(crate) fn send(&mut self, bytes: &[u8], context: &WorkerContext) -> Result<(), Rejection> {
-        self.unanswered = (bytes.len() <= LONGEST_KEPT).then(|| bytes.to_vec());
-        self.missing_answers = self.missing_answers.saturating_add(1);
-        self.count(
-            Bytes {
-                received: bytes.len() as u64,
-                sent: 0,
-            },
-            context,
-        );
-        match self.backend.socket.send(bytes) {
-            Ok(_) => Ok(()),
-            Err(error) => self.handle_error(&error, context),
-        }
-    }
-
-    /// Passes the backend's datagrams on. Fails if no backend is left.
-    pub(crate) fn relay_answers(
+    /// Passes the client's `messages` on, and removes them from the slice. Fails if no backend is left.
+    pub(crate) fn send(
         &mut self,
-        listener: &Socket,
-        buffer: &mut [u8],
+        messages: &mut &[Message],
         context: &WorkerContext,
     ) -> Result<(), Rejection> {
-        let Client {
-            address, frontend, ..
-        } = self.client;
-        for _ in 0..DATAGRAMS_PER_TURN {
-            match self.backend.socket.recv(buffer) {
-                Ok(length) => {
-                    self.unanswered = None;
-                    let is_last = self.missing_answers == 1;
-                    self.missing_answers = self.missing_answers.saturating_sub(1);
-                    self.selection.forget_failures();
-                    let sent = datagram::send(listener, &buffer[..length], frontend.ip(), address);
-                    if sent.is_err() {
-                        context.counters(self.service).send_failures.add(1);
+        let mut most = messages.len();
+        while let [first, rest @ ..] = *messages {
+            let tried = &messages[..most.min(messages.len())];
+            let connected = tried.iter().map(|one| Message {
+                route: None,
+                ..*one
+            });
+            let count = match datagram::send(&self.backend.socket, connected) {
+                Ok(count) => count,
+                Err(error) => match self.leave_unreachable_backend(&error, context) {
+                    Ok(true) => continue,
+                    Ok(false) if first.may_pass_singly(&error) => {
+                        *messages = rest;
+                        self.send(&mut &first.split().collect::<Vec<_>>()[..], context)?;
+                        continue;
                     }
-                    self.count(
-                        Bytes {
-                            received: 0,
-                            sent: sent.unwrap_or(0) as u64,
-                        },
-                        context,
-                    );
-                    // Most queries have one reply. A further `recv` would only fail.
-                    if is_last {
-                        break;
+                    Ok(false) => 1,
+                    Err(rejection) => {
+                        *messages = rest;
+                        self.count_queries(&tried[..1], context);
+                        return Err(rejection);
                     }
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) => self.handle_error(&error, context)?,
+                },
+            };
+            // The kernel has discarded an error, which may have been a refusal. It reports the next
+            // one if each call has one message.
+            if count < tried.len() {
+                most = 1;
             }
+            self.count_queries(&tried[..count], context);
+            *messages = &messages[count..];
         }
         Ok(())
     }
 
-    /// Moves to the next backend if ICMP has reported that this one can't be reached. Other errors
-    /// concern one datagram.
-    fn handle_error(
+    /// Records messages of the client that were sent or dropped.
+    fn count_queries(&mut self, messages: &[Message], context: &WorkerContext) {
+        let last = messages.last().and_then(|last| last.split().next_back());
+        let kept = last.filter(|last| last.bytes.len() <= LONGEST_KEPT);
+        self.unanswered = kept.map(|last| last.bytes.to_vec());
+        let count: usize = messages.iter().map(|message| message.count()).sum();
+        self.missing_answers = self.missing_answers.saturating_add(count as u32);
+        let received = messages.iter().map(|one| one.bytes.len() as u64).sum();
+        self.count(Bytes { received, sent: 0 }, context);
+    }
+
+    /// Adds the backend's datagrams to `batch`. An error is for
+    /// [`handle_receive_error`](Self::handle_receive_error).
+    pub(crate) fn receive_answers(&mut self, batch: &mut Batch) -> io::Result<()> {
+        let before = batch.count_datagrams();
+        let result = batch.fill(&self.backend.socket);
+        let count = batch.count_datagrams() - before;
+        if count > 0 {
+            self.unanswered = None;
+            self.missing_answers = self.missing_answers.saturating_sub(count as u32);
+            self.selection.forget_failures();
+        }
+        result
+    }
+
+    /// Records a message of the backend that was sent or dropped.
+    pub(crate) fn count_answer(&mut self, delivery: Delivery, context: &WorkerContext) {
+        let failures = &context.counters(self.service).send_failures;
+        failures.add(delivery.dropped_datagrams as u64);
+        let sent = delivery.sent_bytes as u64;
+        self.count(Bytes { received: 0, sent }, context);
+    }
+
+    /// Gives the unanswered datagram to the next backend if this one can't be reached. Fails if no
+    /// backend is left.
+    pub(crate) fn handle_receive_error(
         &mut self,
         error: &io::Error,
         context: &WorkerContext,
     ) -> Result<(), Rejection> {
+        if self.leave_unreachable_backend(error, context)?
+            && let Some(bytes) = &self.unanswered
+        {
+            // A refusal arrives as an event.
+            let sent = self.backend.socket.send(bytes).unwrap_or(0);
+            self.backend.counters.received.add(sent as u64);
+        }
+        Ok(())
+    }
+
+    /// Moves to the next backend if ICMP has reported that this one can't be reached. Returns false
+    /// for other errors, which concern one message.
+    fn leave_unreachable_backend(
+        &mut self,
+        error: &io::Error,
+        context: &WorkerContext,
+    ) -> Result<bool, Rejection> {
         use ConnectFailure::{NoRoute, Refused, Unreachable};
         let StartError::Failed(reason @ (Refused | Unreachable | NoRoute)) = start_error(error)
         else {
-            return Ok(());
+            return Ok(false);
         };
         context.report_connect_failure(self.service, self.backend.target, reason);
         self.selection.exclude(self.backend.target);
@@ -397,14 +430,7 @@ impl Session {
         )?;
         self.backend.counters.connections.add(1);
         context.count_retry(self.service, self.record.as_deref_mut());
-        if let Some(bytes) = &self.unanswered {
-            // A refusal arrives as an event.
-            self.backend
-                .counters
-                .received
-                .add(self.backend.socket.send(bytes).unwrap_or(0) as u64);
-        }
-        Ok(())
+        Ok(true)
     }
 
     fn count(&mut self, Bytes { received, sent }: Bytes, context: &WorkerContext) {

@@ -4,26 +4,21 @@
 //! is reached, a new client therefore replaces the session that has been idle longest. A limit that
 //! all services share costs the service with the most sessions one.
 
+mod batches;
 pub(crate) mod moved;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::io;
 use std::time::Duration;
 
-use super::session::{Client, DATAGRAMS_PER_TURN, Session};
+use super::session::{Client, Session};
 use crate::context::WorkerContext;
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
 use crate::model::report::{ProxyReport, Rejection, ReportLimiter};
-use crate::socket::datagram::{self, Received};
+use crate::socket::datagram::{Batch, Message};
 use crate::socket::listener::Listener;
 use crate::socket::token::EventSource;
-use chinthe_config::Transport;
 use chinthe_model::Time;
-use chinthe_wire::path_check;
-
-/// No datagram is longer.
-const LONGEST: usize = 65_536;
 
 /// A service counts as full for this time after it has dropped a datagram of a new client.
 const FULL_TIME: Duration = Duration::from_secs(5);
@@ -56,7 +51,8 @@ pub(crate) struct Sessions {
     /// The services that count as full, and until when.
     full: Vec<(ServiceIndex, Time)>,
     reports: ReportLimiter,
-    buffer: Vec<u8>,
+    /// Empty between two turns. `None` before the first one.
+    batch: Option<Batch>,
 }
 
 /// A datagram that waits for the first check of a backend, or for a step of an upgrade.
@@ -94,59 +90,6 @@ impl Sessions {
         }
     }
 
-    /// Passes up to [`DATAGRAMS_PER_TURN`] datagrams of the listener at `port` on.
-    #[inline(never)]
-    pub(crate) fn receive_datagrams(
-        &mut self,
-        listener: &mut Listener,
-        port: u16,
-        context: &mut WorkerContext,
-    ) {
-        let mut buffer = std::mem::take(&mut self.buffer);
-        buffer.resize(LONGEST, 0);
-        for _ in 0..DATAGRAMS_PER_TURN {
-            match datagram::receive(&listener.socket, &mut buffer) {
-                Ok(Received {
-                    length,
-                    sender,
-                    target,
-                }) if buffer[..length] == *path_check::QUESTION => {
-                    // The other node repeats its question.
-                    let _ = datagram::send(&listener.socket, path_check::ANSWER, target, sender);
-                }
-                Ok(Received {
-                    length,
-                    sender,
-                    target,
-                }) => {
-                    let client = Client {
-                        address: sender,
-                        frontend: (target, port).into(),
-                        listener: listener.number,
-                    };
-                    if listener.samples.is_due(context.now) {
-                        let shared = &context.shared;
-                        shared.frontends.record(Transport::Udp, client.frontend);
-                        let id = context.service_id(listener.service);
-                        shared.clients.record(id, sender.ip());
-                    }
-                    self.pass_on(
-                        listener.service,
-                        client,
-                        context.now,
-                        &buffer[..length],
-                        context,
-                    );
-                }
-                Err(error) => {
-                    listener.is_ready = error.kind() == io::ErrorKind::Interrupted;
-                    break;
-                }
-            }
-        }
-        self.buffer = buffer;
-    }
-
     /// Passes on a datagram that has arrived at `since`, lets it wait, or drops it.
     fn pass_on(
         &mut self,
@@ -165,13 +108,7 @@ impl Sessions {
             return;
         }
         match known.map_or_else(|| self.begin(service, client, since, context), Ok) {
-            Ok(slot) => {
-                if let Some(session) = &mut self.slots[slot]
-                    && let Err(rejection) = session.send(bytes, context)
-                {
-                    self.end(slot, CloseReason::Rejected(rejection), context);
-                }
-            }
+            Ok(slot) => self.send(slot, &mut &[Message::single(bytes, None)][..], context),
             Err(rejection) => {
                 let may_wait = matches!(rejection, Rejection::NoBackend | Rejection::BackendFull)
                     && context.pools.has_unchecked(service)
@@ -184,6 +121,15 @@ impl Sessions {
                     self.count_rejection(service, rejection, context);
                 }
             }
+        }
+    }
+
+    /// Passes `messages` to the backend of the session in `slot`. Some remain if the session ends.
+    fn send(&mut self, slot: usize, messages: &mut &[Message], context: &WorkerContext) {
+        let session = self.slots[slot].as_mut();
+        match session.map(|session| session.send(messages, context)) {
+            Some(Err(rejection)) => self.end(slot, CloseReason::Rejected(rejection), context),
+            Some(Ok(())) | None => *messages = &[],
         }
     }
 
@@ -201,23 +147,6 @@ impl Sessions {
             });
         }
         has_room
-    }
-
-    /// A stale event does no harm: the slot is empty, or its new session has nothing to read.
-    #[inline(never)]
-    pub(crate) fn relay_answers(
-        &mut self,
-        slot: usize,
-        listeners: &[Listener],
-        context: &WorkerContext,
-    ) {
-        if let Some(Some(session)) = self.slots.get_mut(slot)
-            && let Some(listener) = find_listener(listeners, session.client.listener)
-            && let Err(rejection) =
-                session.relay_answers(&listener.socket, &mut self.buffer, context)
-        {
-            self.end(slot, CloseReason::Rejected(rejection), context);
-        }
     }
 
     /// Returns the slot of the new session. A client that is refused ends no other session.

@@ -10,7 +10,7 @@ use crate::limits::load::BackendPermit;
 use crate::model::plan::ServiceIndex;
 use crate::socket::attachments::{Incoming, Outgoing};
 use crate::socket::flow::TransferBuffers;
-use crate::socket::listener::{Listener, ListenerId};
+use crate::socket::listener::{Listener, ListenerId, prepare_for_runs};
 use crate::tcp::connection::Connection;
 use crate::tcp::connection::moved::MovedConnection;
 use crate::udp::session::MovedSession;
@@ -224,6 +224,10 @@ impl Worker {
     /// Serves the clients that have waited during the handover.
     pub(crate) fn resume(&mut self) {
         self.context.buffers = TransferBuffers::new(self.context.config.pipes);
+        // Not earlier: the old daemon reads the same sockets, and may take a run for one datagram.
+        for listener in self.listeners.iter().filter(|one| one.udp_port.is_some()) {
+            prepare_for_runs(&listener.socket);
+        }
         self.context.serve_all_queues();
         if let Some(sessions) = &mut self.sessions {
             sessions.retry_waiting(self.context.now);

@@ -49,6 +49,8 @@ pub(crate) struct Worker {
     timers: Timers,
     /// `None` until the first datagram of a UDP service.
     sessions: Option<Box<Sessions>>,
+    /// The slots of the sessions that have an event in this loop. Their answers leave together.
+    readable_sessions: Vec<usize>,
     /// Slots of connections that can continue immediately. Bulk transfers run only from here.
     run_queue: VecDeque<usize>,
     /// Each one advances when the worker reads its inbox.
@@ -80,6 +82,7 @@ impl Worker {
             connections: ConnectionTable::new(usual_share),
             timers: Timers::new(),
             sessions: None,
+            readable_sessions: Vec::new(),
             run_queue: VecDeque::new(),
             scans: Vec::new(),
             context,
@@ -123,11 +126,7 @@ impl Worker {
                             self.has_ready_listener = true;
                         }
                     }
-                    EventSource::Session(slot) => {
-                        if let Some(sessions) = &mut self.sessions {
-                            sessions.relay_answers(slot, &self.listeners, &self.context);
-                        }
-                    }
+                    EventSource::Session(slot) => self.readable_sessions.push(slot),
                     EventSource::Connection { slot, tag } => {
                         if let Some(connection) = self.connections.get_mut(slot)
                             && connection.record_event(tag, event)
@@ -140,6 +139,10 @@ impl Worker {
                         }
                     }
                 }
+            }
+            if let Some(sessions) = &mut self.sessions {
+                let slots = self.readable_sessions.drain(..);
+                sessions.relay_answers(slots, &self.listeners, &self.context);
             }
             if inbox_changed {
                 self.read_inbox();

@@ -10,6 +10,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
+use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 
 use crate::support::cluster::{
@@ -19,8 +20,7 @@ use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::reload::file;
-use crate::support::reload::tell;
+use crate::support::reload::{INSTALLED, file, install, previous_release, tell};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(each_datagram_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions),
@@ -35,6 +35,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_refused_reload_of_the_cluster_costs_no_datagram).long(),
     test_fn!(replies_to_machines_that_are_off_cost_the_other_clients_nothing),
     test_fn!(all_replies_to_one_query_arrive_in_order).long(),
+    test_fn!(runs_of_datagrams_pass_a_smaller_mtu_and_each_dropped_one_is_counted),
+    test_fn!(the_sockets_of_the_previous_release_pass_runs_after_an_upgrade).long(),
     test_fn!(a_reload_changes_the_protocol_of_a_port).long(),
     test_fn!(balance_source_keeps_each_client_on_its_backend_through_a_failover).long(),
 ];
@@ -169,6 +171,97 @@ fn all_replies_to_one_query_arrive_in_order(sandbox: Sandbox) -> Outcome {
         assert_eq!(reply, [number]);
     }
     Ok(())
+}
+
+/// The length of each datagram of a run, and their number.
+const SEGMENT: usize = 1400;
+const SEGMENTS: usize = 10;
+
+/// Starts ha1 with one session. Returns the sockets of its client and of its backend, which are
+/// connected to the node, and send a long message as a run of datagrams.
+fn start_session(sandbox: Sandbox, program: &str) -> Result<(Lab, [UdpSocket; 2]), Box<dyn Error>> {
+    let config = "[cluster]\nname = 'a'\nseeds = []\nsecret_file = '/etc/chinthe/secret'\n\
+                  [[service]]\nname = 'quic'\nlisten = ['0.0.0.0:443']\nprotocol = 'udp'\ncheck = { type = 'none' }\n\
+                  backend = [{ name = 'one', address = '192.168.56.11:443' }]";
+    let lab = Lab::builder(sandbox).program(program).nodes(1).backends(1);
+    let lab = lab
+        .config(ConfigSource::Text(config.into()))
+        .without_daemons()
+        .start()?;
+    let node = lab.node("ha1")?;
+    start(&lab, node)?;
+    let open = |machine| -> Result<UdpSocket, Box<dyn Error>> {
+        let namespace = lab.machine(machine)?.namespace();
+        let socket = namespace.within(|| UdpSocket::bind("0.0.0.0:443"))?;
+        socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        setsockopt(&socket, sockopt::UdpGsoSegment, &(SEGMENT as i32))?;
+        Ok(socket)
+    };
+    let (client, backend) = (open("client")?, open("web1")?);
+    client.connect((node.machine().address(), 443))?;
+    client.send(b"hello")?;
+    backend.connect(backend.recv_from(&mut [0; 9])?.1)?;
+    Ok((lab, [client, backend]))
+}
+
+/// Sends a run in each direction, which has to arrive in pieces of `length` bytes.
+fn exchange_runs([client, backend]: &[UdpSocket; 2], length: usize) -> Outcome {
+    let run: Vec<u8> = (0..SEGMENTS * SEGMENT).map(|at| (at % 251) as u8).collect();
+    let mut buffer = vec![0; 65_536];
+    for (sender, receiver) in [(client, backend), (backend, client)] {
+        sender.send(&run)?;
+        for piece in run.chunks(length) {
+            assert_eq!(receiver.recv(&mut buffer)?, length);
+            assert!(buffer[..length] == *piece);
+        }
+    }
+    Ok(())
+}
+
+fn runs_of_datagrams_pass_a_smaller_mtu_and_each_dropped_one_is_counted(
+    sandbox: Sandbox,
+) -> Outcome {
+    let (lab, sockets) = start_session(sandbox, CHINTHE)?;
+    let node = lab.node("ha1")?.machine();
+    let set_route = |route: String| {
+        let mut command = node.command("ip");
+        command
+            .args(["route", "replace"])
+            .args(route.split(' '))
+            .succeed()
+    };
+    exchange_runs(&sockets, SEGMENT)?;
+    for machine in ["web1", "client"] {
+        set_route(format!(
+            "{} dev eth1 mtu 1280",
+            lab.machine(machine)?.address()
+        ))?;
+        exchange_runs(&sockets, SEGMENT)?;
+    }
+    set_route(format!("prohibit {}", lab.machine("client")?.address()))?;
+    sockets[1].send(&[0; SEGMENTS * SEGMENT])?;
+    wait_for_metric(&lab, "chinthe_service_send_failures_total", SEGMENTS as u64)
+}
+
+fn the_sockets_of_the_previous_release_pass_runs_after_an_upgrade(sandbox: Sandbox) -> Outcome {
+    let Some(previous) = previous_release() else {
+        return Ok(());
+    };
+    install(previous)?;
+    let (lab, sockets) = start_session(sandbox, INSTALLED)?;
+    exchange_runs(&sockets, SEGMENT)?;
+    install(CHINTHE)?;
+    tell(&lab, &["upgrade"])?;
+    let node = lab.node("ha1")?;
+    lab.wait_for("the old daemon's end", WAIT_TIMEOUT, || {
+        node.processes("daemon").len() == 1
+    })?;
+    // The new daemon reads the listener only after the handover, so this exchange waits for its end.
+    exchange_runs(&sockets, SEGMENT)?;
+    for socket in &sockets {
+        setsockopt(socket, sockopt::UdpGroSegment, &true)?;
+    }
+    exchange_runs(&sockets, SEGMENTS * SEGMENT)
 }
 
 fn each_datagram_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions(

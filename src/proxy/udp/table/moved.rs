@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{LEAVE_TIME, LONGEST, Sessions, Waiting, find_listener};
+use super::{LEAVE_TIME, Sessions, Waiting, find_listener};
 use crate::context::WorkerContext;
 use crate::limits::load::BackendPermit;
 use crate::model::plan::ServiceIndex;
@@ -84,7 +84,6 @@ impl Sessions {
         attachments: &Incoming,
         context: &WorkerContext,
     ) -> Option<()> {
-        self.buffer.resize(LONGEST, 0);
         let is_leaving = moved.is_leaving;
         let client = moved.client.import(service, listeners);
         let slot = self.reserve_slot();
@@ -123,7 +122,6 @@ impl Sessions {
         attachments: &Incoming,
         context: &mut WorkerContext,
     ) -> Option<()> {
-        self.buffer.resize(LONGEST, 0);
         let bytes = attachments.bytes.get(moved.bytes)?;
         let client = moved.client.import(service, listeners);
         if find_listener(listeners, client.listener).is_some() {
