@@ -590,10 +590,15 @@ fn write_secret(directory: &Path) -> Result<PathBuf> {
     Ok(secret)
 }
 
+/// The binary in `CHINTHE_PROGRAM`, or else this build.
+pub(crate) fn chinthe_program() -> String {
+    std::env::var("CHINTHE_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_chinthe").into())
+}
+
 fn run_chinthe(node: &str, config: &str, directory: &Path) -> Result<Command> {
     let file = directory.join("chinthe.toml");
     fs::write(&file, config)?;
-    let mut command = Command::new(env!("CARGO_BIN_EXE_chinthe"));
+    let mut command = Command::new(chinthe_program());
     command.args(["run", "--node", node, "--config"]).arg(file);
     command.env("STATE_DIRECTORY", directory.join("state"));
     Ok(command)

@@ -1,6 +1,6 @@
-//! Compares `forward = "kernel"` with haproxy: `cargo bench --bench proxy -- --kernel`.
+//! Compares `forward = "kernel"` with haproxy and a bare DNAT rule: `cargo bench --bench proxy -- --kernel`.
 //!
-//! Clients, backends, haproxy and two nodes are machines of a lab. The kernel forwards a packet in
+//! Clients, backends, haproxy, the rule and two nodes are machines of a lab. The kernel forwards a packet in
 //! the time of the process that sends it. So there is one load generator per core, and CPU time is
 //! that of the whole machine, without that of direct connections. It includes the copies on the
 //! second node.
@@ -12,14 +12,18 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use chinthe_lab::{Lab, Sandbox, TARGET, enter};
+use chinthe_lab::{Lab, Machine, Sandbox, TARGET, enter};
 
-use crate::contenders::missing;
+use crate::contenders::{chinthe_program, missing};
 use crate::current_haproxy::is_installed;
 use crate::load::{Job, Load, Seen, Until};
 use crate::report::median;
 
-const CONTENDERS: [&str; 3] = ["direct", "haproxy", "kernel"];
+const CONTENDERS: [&str; 4] = ["direct", "haproxy", "dnat", "kernel"];
+/// The positions of the references among the contenders.
+const DIRECT: usize = 0;
+const HAPROXY: usize = 1;
+const DNAT: usize = 2;
 const GENERATORS: u16 = 2;
 /// The clients of each generator.
 const CLIENTS: usize = 32;
@@ -30,7 +34,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A load generator, and the address at which each contender leads to its backend.
 struct Generator {
     load: Load,
-    targets: [SocketAddr; 3],
+    targets: [SocketAddr; CONTENDERS.len()],
 }
 
 #[derive(Clone, Copy, Default)]
@@ -42,8 +46,10 @@ struct Sample {
 }
 
 pub(crate) fn main(rounds: usize, window: Duration) -> Result<()> {
-    if !is_installed("haproxy") {
-        return missing("haproxy");
+    for program in ["haproxy", "nft"] {
+        if !is_installed(program) {
+            return missing(program);
+        }
     }
     let inside = |sandbox| {
         u8::from(
@@ -64,46 +70,52 @@ pub(crate) fn main(rounds: usize, window: Duration) -> Result<()> {
 
 fn compare(sandbox: Sandbox, rounds: usize, window: Duration) -> Result<()> {
     let lab = Lab::builder(sandbox)
-        .program(env!("CARGO_BIN_EXE_chinthe"))
+        .program(chinthe_program())
+        .backends(3)
         .without_daemons()
         .start()?;
     let mut generators = start(&lab)?;
     println!(
-        "{:12} {:8} {:>10} {:>8} {:>15} {:>14}",
-        "", "", "per second", "µs CPU", "rate to haproxy", "CPU to haproxy"
+        "{:12} {:8} {:>10} {:>8} {:>15} {:>14} {:>12}",
+        "", "", "per second", "µs CPU", "rate to haproxy", "CPU to haproxy", "rate to dnat"
     );
     for (name, job) in [
         ("requests", Job::Requests),
         ("connections", Job::Connections),
         ("download, MB", Job::Down),
     ] {
-        let mut samples = vec![[Sample::default(); 3]; rounds];
+        let mut samples = vec![[Sample::default(); CONTENDERS.len()]; rounds];
         for (number, round) in samples.iter_mut().enumerate() {
-            for contender in (number..number + 3).map(|turn| turn % 3) {
+            for turn in 0..CONTENDERS.len() {
+                let contender = (number + turn) % CONTENDERS.len();
                 round[contender] = sample(&lab, &mut generators, contender, job, window)?;
             }
         }
-        let figure = |of: &dyn Fn(&[Sample; 3]) -> f64| {
+        let figure = |of: &dyn Fn(&[Sample; CONTENDERS.len()]) -> f64| {
             median(samples.iter().map(of).collect()).unwrap_or_default()
         };
         for (own, contender) in CONTENDERS.iter().enumerate() {
             println!(
-                "{name:12} {contender:8} {:10.0} {:8.1} {:15.2} {:14.2}",
+                "{name:12} {contender:8} {:10.0} {:8.1} {:15.2} {:14.2} {:12.2}",
                 figure(&|round| round[own].rate),
                 figure(&|round| round[own].cpu * 1e6),
-                figure(&|round| round[own].rate / round[1].rate),
-                figure(&|round| (round[own].cpu - round[0].cpu) / (round[1].cpu - round[0].cpu)),
+                figure(&|round| round[own].rate / round[HAPROXY].rate),
+                figure(&|round| (round[own].cpu - round[DIRECT].cpu)
+                    / (round[HAPROXY].cpu - round[DIRECT].cpu)),
+                figure(&|round| round[own].rate / round[DNAT].rate),
             );
         }
     }
     Ok(())
 }
 
-/// Starts backends, haproxy and the nodes. They end with the sandbox.
+/// Starts backends, haproxy, the DNAT rules and the nodes. They end with the sandbox.
 fn start(lab: &Lab) -> Result<Vec<Generator>> {
     // haproxy has a machine without firewall rules, which would slow it down.
     let server = lab.machine("web1")?;
     let proxy = lab.machine("web2")?;
+    let router = lab.machine("web3")?;
+    let mut rules = String::new();
     let ha1 = lab.node("ha1")?;
     let mut config = fs::read_to_string(ha1.config())?;
     let mut haproxy = format!(
@@ -129,11 +141,13 @@ fn start(lab: &Lab) -> Result<Vec<Generator>> {
             config,
             "[[service.backend]]\nname = 'web'\naddress = '{backend}'"
         )?;
+        writeln!(rules, "tcp dport {port} dnat to {backend}")?;
         generators.push(Generator {
             load,
             targets: [
                 backend,
                 (proxy.address(), port).into(),
+                (router.address(), port).into(),
                 (*TARGET.ip(), port).into(),
             ],
         });
@@ -149,6 +163,7 @@ fn start(lab: &Lab) -> Result<Vec<Generator>> {
             .success(),
         "haproxy does not start"
     );
+    add_dnat_rules(router, &rules)?;
     for node in lab.nodes() {
         fs::write(node.config(), &config)?;
         node.start()?;
@@ -166,6 +181,21 @@ fn start(lab: &Lab) -> Result<Vec<Generator>> {
         })?;
     }
     Ok(generators)
+}
+
+/// Lets `router` forward by these `rules`, with the SNAT that brings the replies back to it.
+fn add_dnat_rules(router: &Machine, rules: &str) -> Result<()> {
+    let forward = || fs::write("/proc/sys/net/ipv4/ip_forward", "1");
+    router.namespace().within(forward)?;
+    let table = format!(
+        "table ip bare {{\n\
+         chain to_backend {{ type nat hook prerouting priority dstnat;\n{rules}}}\n\
+         chain from_router {{ type nat hook postrouting priority srcnat; snat to {}; }}\n}}",
+        router.address()
+    );
+    let status = router.command("nft").arg(table).status()?;
+    ensure!(status.success(), "nft has refused the DNAT rules");
+    Ok(())
 }
 
 fn sample(

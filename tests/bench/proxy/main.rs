@@ -18,6 +18,9 @@ mod contenders;
 mod copy;
 mod costs;
 mod current_haproxy;
+#[path = "../../../src/proxy/socket/datagram.rs"]
+#[expect(dead_code, reason = "the load needs only a part")]
+mod datagram;
 mod instructions;
 mod kernel;
 #[path = "../failover/lateness.rs"]
@@ -51,60 +54,20 @@ use load::{Job, Load, Until};
 use report::{Placement, Report, Sample};
 
 /// The modes in the order of the table.
-const MODES: [Mode; 9] = [
+const MODES: [Mode; 11] = [
+    Mode::tcp("requests-64", Job::Requests, 64),
+    Mode::tcp("requests-8", Job::Requests, 8),
+    Mode::tcp("connections", Job::Connections, 64),
+    Mode::tcp("down", Job::Down, 4),
+    Mode::tcp("up", Job::Up, 4),
+    Mode::tcp("ping", Job::Requests, 1),
+    Mode::tcp("idle", Job::Idle, 9_500),
+    Mode::udp("udp", Job::Requests, 64),
+    Mode::udp("udp-sessions", Job::Connections, 64),
+    Mode::udp("udp-streams", Job::Down, 8),
     Mode {
-        name: "requests-64",
-        transport: Transport::Tcp,
-        job: Job::Requests,
-        clients: 64,
-    },
-    Mode {
-        name: "requests-8",
-        transport: Transport::Tcp,
-        job: Job::Requests,
-        clients: 8,
-    },
-    Mode {
-        name: "connections",
-        transport: Transport::Tcp,
-        job: Job::Connections,
-        clients: 64,
-    },
-    Mode {
-        name: "down",
-        transport: Transport::Tcp,
-        job: Job::Down,
-        clients: 4,
-    },
-    Mode {
-        name: "up",
-        transport: Transport::Tcp,
-        job: Job::Up,
-        clients: 4,
-    },
-    Mode {
-        name: "ping",
-        transport: Transport::Tcp,
-        job: Job::Requests,
-        clients: 1,
-    },
-    Mode {
-        name: "idle",
-        transport: Transport::Tcp,
-        job: Job::Idle,
-        clients: 9_500,
-    },
-    Mode {
-        name: "udp",
-        transport: Transport::Udp,
-        job: Job::Requests,
-        clients: 64,
-    },
-    Mode {
-        name: "udp-sessions",
-        transport: Transport::Udp,
-        job: Job::Connections,
-        clients: 64,
+        has_offloads: true,
+        ..Mode::udp("udp-offloads", Job::Down, 8)
     },
 ];
 
@@ -116,9 +79,31 @@ pub(crate) struct Mode {
     /// With UDP, a session takes the place of a connection.
     pub(crate) job: Job,
     pub(crate) clients: usize,
+    /// The backends send with `UDP_SEGMENT`, and the clients receive with `UDP_GRO`.
+    pub(crate) has_offloads: bool,
 }
 
-/// Compares chinthe with haproxy, nginx and a simple tokio proxy.
+impl Mode {
+    const fn tcp(name: &'static str, job: Job, clients: usize) -> Self {
+        Self {
+            name,
+            transport: Transport::Tcp,
+            job,
+            clients,
+            has_offloads: false,
+        }
+    }
+
+    const fn udp(name: &'static str, job: Job, clients: usize) -> Self {
+        Self {
+            transport: Transport::Udp,
+            ..Self::tcp(name, job, clients)
+        }
+    }
+}
+
+/// Compares chinthe with haproxy, nginx and a simple tokio proxy. The variable `CHINTHE_PROGRAM` names
+/// another build of chinthe for the modes, `--sustained` and `--kernel`.
 #[derive(Debug, Parser)]
 struct Options {
     /// The number of rounds.
@@ -128,7 +113,7 @@ struct Options {
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
     /// Only these modes: requests-64, requests-8, connections, down, up, ping, idle, udp,
-    /// udp-sessions. With `--sustained`: client-closes, backend-closes, fast-downloads, many-downloads, gigabit-downloads,
+    /// udp-sessions, udp-streams, udp-offloads. With `--sustained`: client-closes, backend-closes, fast-downloads, many-downloads, gigabit-downloads,
     /// slow-downloads, distant-download, udp, and endurance, which runs only if it is named.
     #[arg(long = "mode", value_delimiter = ',')]
     modes: Vec<String>,
@@ -150,7 +135,7 @@ struct Options {
     /// record.
     #[arg(long)]
     instructions: bool,
-    /// Only compare `forward = "kernel"` with haproxy, in network namespaces.
+    /// Only compare `forward = "kernel"` with haproxy and a bare DNAT rule, in network namespaces.
     #[arg(long)]
     kernel: bool,
     /// Only measure what path checks cost at rest, in network namespaces. A measurement lasts ten
@@ -182,7 +167,7 @@ struct Options {
     #[arg(long)]
     clients: bool,
     /// Only measure load that lasts, in network namespaces. A run has nine intervals of ten times
-    /// `--seconds`. The variable `CHINTHE_PROGRAM` names another build of chinthe.
+    /// `--seconds`.
     #[arg(long)]
     sustained: bool,
     /// With `--sustained`: the requests per second, instead of as many as possible.

@@ -278,7 +278,7 @@ impl Report {
                 format!("{:.2} µs", middle(|s| s.cpu) * 1e6),
             ),
             Job::Down | Job::Up => (
-                format!("{:.2} GB/s", middle(|s| s.rate) / 1e9),
+                format!("{:.3} GB/s", middle(|s| s.rate) / 1e9),
                 format!("{:.3} s/GB", middle(|s| s.cpu) * 1e9),
             ),
             Job::Idle => {

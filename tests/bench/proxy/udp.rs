@@ -1,19 +1,19 @@
-//! The UDP modes: queries and replies of the sizes of DNS, beside nginx. haproxy has no UDP proxy.
+//! The UDP modes, beside nginx: queries and replies of the sizes of DNS, and streams as QUIC sends
+//! them. haproxy has no UDP proxy.
 //!
 //! Each measurement starts its own proxy. Sessions outlast their clients, and their local ports
 //! would be missing in the next measurement.
 
-use std::io::{self, IoSlice};
-use std::mem::offset_of;
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use libc::{cmsghdr, in_pktinfo};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use socket2::{MsgHdr, SockAddr, SockRef};
+use socket2::SockRef;
 
 use crate::contenders::{Contender, Running};
+use crate::datagram::{self, Batch, Message, Route};
 use crate::load::{Job, Seen, own_cpu};
 use crate::report::{Placement, Report, Sample};
 use crate::{BACKENDS, Mode, Options, process};
@@ -21,12 +21,14 @@ use crate::{BACKENDS, Mode, Options, process};
 /// The sizes of a query and of a reply in bytes. The first byte of both is the client's number.
 const QUERY: usize = 48;
 const REPLY: usize = 128;
+/// In a stream, each query gets this number of replies of this size.
+const STREAM_REPLIES: usize = 32;
+const STREAM_REPLY: usize = 1200;
 /// The new sessions before they are measured. They are more than Linux has local ports by default,
 /// so chinthe has reached its limit, and each new session has to end an old one.
 const WARM_UP_SESSIONS: u64 = 30_000;
 /// A query without a reply for this time is lost.
 const TIMEOUT: Duration = Duration::from_secs(5);
-const CONTROL_LENGTH: usize = size_of::<cmsghdr>() + size_of::<in_pktinfo>();
 
 /// Measures `mode` with each of the contenders in turn, round after round.
 pub(crate) fn measure(
@@ -99,40 +101,70 @@ fn sample(
 fn serves(proxy: SocketAddr, backends: &[UdpSocket]) -> Result<bool> {
     let client = bind(Ipv4Addr::LOCALHOST)?;
     client.send_to(&[0; QUERY], proxy)?;
-    while wait_for_datagram(&client, backends, Duration::from_millis(50))? {
-        backends.iter().try_for_each(reply_to_queries)?;
-        if receive(&client, &mut [0; REPLY])?.is_some() {
+    let sockets = || backends.iter().chain([&client]);
+    while !wait_for_datagrams(sockets(), Duration::from_millis(50))?.is_empty() {
+        for backend in backends {
+            if let Ok((_, sender)) = backend.recv_from(&mut [0; QUERY]) {
+                backend.send_to(&[0; REPLY], sender)?;
+            }
+        }
+        if client.recv(&mut [0; REPLY]).is_ok() {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-/// Clients and backends in one thread. Each client sends its next query when it has the reply.
+/// Clients and backends in one thread. Each client sends its next query when it has all replies. They
+/// read and write in batches, so that the proxy is the limit.
 ///
-/// A proxy identifies a session by the client's address and port. All clients share one socket, and
-/// differ in their source addresses. With a socket for each query, the load would be slower than
-/// the proxies, and a port that is used again would find its old session.
+/// A proxy identifies a session by the client's address and port. The clients differ in their source
+/// addresses, and share one socket. With a socket for each query, the load would be slower than the
+/// proxies, and a port that is used again would find its old session. Only the clients of streams
+/// have a socket each, because one receive buffer is too small for all their replies.
 struct Load {
     mode: Mode,
-    proxy: SockAddr,
-    socket: UdpSocket,
+    proxy: SocketAddr,
+    sockets: Vec<UdpSocket>,
     backends: Vec<UdpSocket>,
-    /// For each client the time of its query, until the reply arrives.
-    sent_at: Vec<Option<Instant>>,
+    batch: Batch,
+    /// The length of each reply.
+    size: usize,
+    /// For each client all replies to one query.
+    replies: Vec<Vec<u8>>,
+    /// For each client the time of its query and the missing bytes, until all replies have arrived.
+    open: Vec<Option<(Instant, usize)>>,
     queries: u32,
 }
 
 impl Load {
     fn new(mode: Mode, proxy: SocketAddr, backends: Vec<UdpSocket>) -> Result<Self> {
-        let socket = bind(Ipv4Addr::UNSPECIFIED)?;
-        SockRef::from(&socket).bind_device(Some(b"lo"))?;
+        let (sockets, count, size) = if mode.job == Job::Down {
+            (mode.clients, STREAM_REPLIES, STREAM_REPLY)
+        } else {
+            (1, 1, REPLY)
+        };
+        let open_socket = |_| -> Result<UdpSocket> {
+            let socket = bind(Ipv4Addr::UNSPECIFIED)?;
+            SockRef::from(&socket).bind_device(Some(b"lo"))?;
+            if mode.has_offloads {
+                datagram::request_runs(&socket);
+            }
+            Ok(socket)
+        };
+        for backend in &backends {
+            datagram::request_routes(backend, backend.local_addr()?)?;
+        }
+        let clients = 0..u8::try_from(mode.clients)?;
         Ok(Self {
             mode,
-            proxy: proxy.into(),
-            socket,
+            proxy,
+            sockets: (0..sockets).map(open_socket).collect::<Result<_>>()?,
             backends,
-            sent_at: vec![None; mode.clients],
+            batch: Batch::new(),
+            size,
+            replies: clients.map(|client| vec![client; count * size]).collect(),
+            open: vec![None; mode.clients],
             queries: 0,
         })
     }
@@ -143,22 +175,22 @@ impl Load {
         let began = Instant::now();
         let cpu = own_cpu();
         let mut seen = Seen::default();
-        let mut reply = [0; REPLY];
-        (0..self.mode.clients).try_for_each(|client| self.send_query(client))?;
-        while self.sent_at.iter().any(Option::is_some) {
-            ensure!(
-                wait_for_datagram(&self.socket, &self.backends, TIMEOUT)?,
-                "a query got no reply"
-            );
-            self.backends.iter().try_for_each(reply_to_queries)?;
-            while let Some((length, _)) = receive(&self.socket, &mut reply)? {
-                ensure!(length == REPLY, "a reply has {length} of {REPLY} bytes");
-                let client = usize::from(reply[0]);
-                let sent_at = self.sent_at.get_mut(client).and_then(Option::take);
-                seen.add_exchange(sent_at.context("a reply has no query")?.elapsed());
+        for client in 0..self.mode.clients {
+            self.send_queries(client % self.sockets.len(), &[client])?;
+        }
+        while self.open.iter().any(Option::is_some) {
+            let ready = wait_for_datagrams(self.backends.iter().chain(&self.sockets), TIMEOUT)?;
+            ensure!(!ready.is_empty(), "a query got no reply");
+            for position in ready {
+                self.batch.clear();
+                let Some(socket) = position.checked_sub(self.backends.len()) else {
+                    self.reply_to_queries(position)?;
+                    continue;
+                };
+                let served = self.receive_replies(socket, &mut seen)?;
                 seen.elapsed = began.elapsed();
                 if !is_enough(&seen) {
-                    self.send_query(client)?;
+                    self.send_queries(socket, &served)?;
                 }
             }
         }
@@ -167,52 +199,74 @@ impl Load {
         Ok(seen)
     }
 
-    fn send_query(&mut self, client: usize) -> Result<()> {
-        // The sources are in 127.128.0.0/10.
-        let number = if self.mode.job == Job::Connections {
-            self.queries % (1 << 22)
-        } else {
-            client as u32
-        };
-        let control = source_control(Ipv4Addr::from_bits(0x7f80_0000 + number));
-        let query = [u8::try_from(client)?; QUERY];
-        let data = [IoSlice::new(&query)];
-        let message = MsgHdr::new()
-            .with_addr(&self.proxy)
-            .with_buffers(&data)
-            .with_control(&control);
-        self.queries += 1;
-        self.sent_at[client] = Some(Instant::now());
-        SockRef::from(&self.socket).sendmsg(&message, 0)?;
-        Ok(())
+    fn send_queries(&mut self, socket: usize, clients: &[usize]) -> Result<()> {
+        let mut queries = Vec::new();
+        for client in clients.iter().copied() {
+            let number = if self.mode.job == Job::Connections {
+                self.queries % (1 << 22)
+            } else {
+                client as u32
+            };
+            // The sources are in 127.128.0.0/10.
+            let route = Route {
+                local: Ipv4Addr::from_bits(0x7f80_0000 + number).into(),
+                peer: self.proxy,
+            };
+            let replies = &self.replies[client];
+            queries.push(Message::single(&replies[..QUERY], Some(route)));
+            self.queries += 1;
+            self.open[client] = Some((Instant::now(), replies.len()));
+        }
+        send_all(&self.sockets[socket], &queries)
+    }
+
+    fn reply_to_queries(&mut self, backend: usize) -> Result<()> {
+        self.batch.fill(&self.backends[backend])?;
+        let mut messages = Vec::new();
+        for query in self.batch.messages() {
+            let length = query.bytes.len();
+            ensure!(length == QUERY, "a query has {length} of {QUERY} bytes");
+            let replies = Message {
+                bytes: &self.replies[usize::from(query.bytes[0])],
+                size: self.size,
+                route: query.route,
+            };
+            if self.mode.has_offloads {
+                messages.push(replies);
+            } else {
+                messages.extend(replies.split());
+            }
+        }
+        send_all(&self.backends[backend], &messages)
+    }
+
+    /// Returns the clients that now have all replies.
+    fn receive_replies(&mut self, socket: usize, seen: &mut Seen) -> Result<Vec<usize>> {
+        self.batch.fill(&self.sockets[socket])?;
+        let mut served = Vec::new();
+        for Message { bytes, size, .. } in self.batch.messages() {
+            let is_whole = size == self.size && bytes.len() % size == 0;
+            ensure!(is_whole, "a reply has {size} of {} bytes", self.size);
+            let client = usize::from(bytes[0]);
+            let open = self.open.get_mut(client).and_then(Option::take);
+            let (sent_at, missing) = open.context("a reply has no query")?;
+            let missing = missing.checked_sub(bytes.len());
+            match missing.context("a query has too many replies")? {
+                0 => {
+                    seen.add_exchange(sent_at.elapsed());
+                    served.push(client);
+                }
+                missing => self.open[client] = Some((sent_at, missing)),
+            }
+            seen.bytes += bytes.len() as u64;
+        }
+        Ok(served)
     }
 }
 
-/// The control message `IP_PKTINFO` of ip(7), which sets the source address of a datagram.
-fn source_control(source: Ipv4Addr) -> [u8; CONTROL_LENGTH] {
-    let mut control = [0; CONTROL_LENGTH];
-    let mut put = |at: usize, bytes: &[u8]| control[at..at + bytes.len()].copy_from_slice(bytes);
-    put(0, &CONTROL_LENGTH.to_ne_bytes());
-    put(
-        offset_of!(cmsghdr, cmsg_level),
-        &libc::IPPROTO_IP.to_ne_bytes(),
-    );
-    put(
-        offset_of!(cmsghdr, cmsg_type),
-        &libc::IP_PKTINFO.to_ne_bytes(),
-    );
-    put(
-        size_of::<cmsghdr>() + offset_of!(in_pktinfo, ipi_spec_dst),
-        &source.octets(),
-    );
-    control
-}
-
-fn reply_to_queries(backend: &UdpSocket) -> Result<()> {
-    let mut buffer = [0; REPLY];
-    while let Some((length, sender)) = receive(backend, &mut buffer)? {
-        ensure!(length == QUERY, "a query has {length} of {QUERY} bytes");
-        backend.send_to(&buffer, sender)?;
+fn send_all(socket: &UdpSocket, mut messages: &[Message]) -> Result<()> {
+    while !messages.is_empty() {
+        messages = &messages[datagram::send(socket, messages.iter().copied())?..];
     }
     Ok(())
 }
@@ -223,24 +277,14 @@ fn bind(address: Ipv4Addr) -> Result<UdpSocket> {
     Ok(socket)
 }
 
-/// The length and the sender of the next datagram. `None` if the socket has none.
-fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> Result<Option<(usize, SocketAddr)>> {
-    match socket.recv_from(buffer) {
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-        received => Ok(Some(received?)),
-    }
-}
-
-/// Returns false if none of the sockets has a datagram within `timeout`.
-fn wait_for_datagram(
-    client: &UdpSocket,
-    backends: &[UdpSocket],
+/// The positions of the sockets that have a datagram. Empty if none has one within `timeout`.
+fn wait_for_datagrams<'a>(
+    sockets: impl Iterator<Item = &'a UdpSocket>,
     timeout: Duration,
-) -> Result<bool> {
-    let mut sockets: Vec<_> = backends
-        .iter()
-        .chain([client])
-        .map(|socket| PollFd::new(socket, PollFlags::IN))
-        .collect();
-    Ok(poll(&mut sockets, Some(&Timespec::try_from(timeout)?))? > 0)
+) -> Result<Vec<usize>> {
+    let watch = |socket| PollFd::new(socket, PollFlags::IN);
+    let mut sockets: Vec<_> = sockets.map(watch).collect();
+    poll(&mut sockets, Some(&Timespec::try_from(timeout)?))?;
+    let is_ready = |position: &usize| !sockets[*position].revents().is_empty();
+    Ok((0..sockets.len()).filter(is_ready).collect())
 }

@@ -384,7 +384,7 @@ impl Run<'_> {
         fs::write(self.node.config(), config)?;
         let program = match self.balancer.name {
             PREVIOUS => env::var("CHINTHE_PREVIOUS").context("set CHINTHE_PREVIOUS")?,
-            _ => env::var("CHINTHE_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_chinthe").into()),
+            _ => contenders::chinthe_program(),
         };
         let link = Path::new(INSTALLED).with_extension("new");
         std::os::unix::fs::symlink(program, &link)?;
