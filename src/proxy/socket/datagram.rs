@@ -135,6 +135,7 @@ impl Batch {
             match self.read(socket) {
                 Ok(MESSAGES_PER_READ) => {}
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+                // A short read has emptied the socket.
                 Ok(_) | Err(_) => break,
             }
         }

@@ -245,7 +245,7 @@ impl Load {
         self.batch.fill(&self.sockets[socket])?;
         let mut served = Vec::new();
         for Message { bytes, size, .. } in self.batch.messages() {
-            let is_whole = size == self.size && bytes.len() % size == 0;
+            let is_whole = size == self.size && bytes.len().is_multiple_of(size);
             ensure!(is_whole, "a reply has {size} of {} bytes", self.size);
             let client = usize::from(bytes[0]);
             let open = self.open.get_mut(client).and_then(Option::take);
