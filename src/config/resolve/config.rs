@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::admin::admin;
 use super::checks::check;
 use super::lookups::enabled_services;
-use super::server_names::{check_shared_addresses, route_by_names};
+use super::server_names::{check_shared_addresses, lint_hidden_services, route_by_names};
 use super::services::{check_forwarding, service, unique_listeners};
 use super::shared_ports::share_ports;
 use super::spreading::resolve_spreading;
@@ -76,6 +76,7 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
         findings,
     );
     check_shared_addresses(&services, file, findings);
+    lint_hidden_services(&services, &disabled, file, findings);
     let name_routes = route_by_names(&mut services, &disabled);
     let disabled_backends = disabled.iter().flat_map(|service| {
         let backends = service.backends.iter();

@@ -1,7 +1,7 @@
 //! Finds the services that share an address by `server_names`, and the mistakes among them.
 //!
-//! The kernel gives a client to the listener with the most specific address. So that a named service
-//! at one address takes only its own clients, it also shares with those at `0.0.0.0` or `[::]`.
+//! As in HAProxy and nginx, the services of the most specific address get all its clients. Those at
+//! `0.0.0.0` or `[::]` are no fallback, because they can be inner sites and the address a public one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -42,6 +42,11 @@ fn has_names(service: &Service) -> bool {
     !service.server_names.is_empty()
 }
 
+fn shares_port_at(service: &Service, address: SocketAddr) -> bool {
+    let mut ports = service.shared_ports.iter();
+    ports.any(|port| port.address == address)
+}
+
 /// Reports a name that occurs twice at an address, and the options that differ although they apply
 /// before the name is known. `services` are the enabled ones.
 pub(super) fn check_shared_addresses(
@@ -78,7 +83,8 @@ pub(super) fn check_shared_addresses(
             let differences = [
                 (
                     key::SERVICE_ACCEPT_PROXY.setting,
-                    proxies(service) != proxies(named),
+                    (has_same_socket || shares_port_at(service, address))
+                        && proxies(service) != proxies(named),
                 ),
                 (
                     key::SERVICE_SHARE_PORT.setting,
@@ -111,14 +117,60 @@ pub(super) fn check_shared_addresses(
     }
 }
 
+/// Warns of each service at all addresses whose clients don't reach it at one address, because other
+/// services choose by name there.
+pub(super) fn lint_hidden_services(
+    services: &[Service],
+    disabled: &[Service],
+    file: &Section,
+    findings: &mut Findings<'_>,
+) {
+    if !services.iter().chain(disabled).any(has_names) {
+        return;
+    }
+    let sections: Vec<&Section> = enabled_services(file).collect();
+    let (enabled_at, disabled_at) = (ByAddress::new(services), ByAddress::new(disabled));
+    let mut checked = BTreeSet::new();
+    for (&address, sharing) in &enabled_at.0 {
+        let at_wildcard = enabled_at.at(wildcard(address));
+        if address.ip().is_unspecified() || !checked.insert((address.ip(), sharing, at_wildcard)) {
+            continue;
+        }
+        let routes = build_routes((sharing, disabled_at.at(address)), services, disabled);
+        for &position in at_wildcard.iter().filter(|one| !sharing.contains(one)) {
+            let service = &services[position];
+            let is_chosen_by_name = !routes.names.is_empty() || shares_port_at(service, address);
+            let mut names = service.server_names.iter();
+            let loses_clients = if has_names(service) {
+                names.any(|name| !routes.names.contains_key(name_key(name)))
+            } else {
+                routes.default.is_none()
+            };
+            if is_chosen_by_name && loses_clients {
+                let message = format!(
+                    "service {} gets no clients at {address}, whatever their server name is: {} listens at this very address",
+                    shown(&service.name),
+                    shown(&services[sharing[0]].name)
+                );
+                let hint = format!(
+                    "to serve them there, add \"{address}\" to `listen`; if this is intended, replace {} by the service's own addresses",
+                    wildcard(address).ip()
+                );
+                let span = sections[position].span_of(key::SERVICE_LISTEN);
+                findings.lint(&span, message, hint);
+            }
+        }
+    }
+}
+
 /// Returns the choice at each listener that has a service with names, and gives its socket to one of
 /// its services. Call it after the listeners are set.
 pub(super) fn route_by_names(services: &mut [Service], disabled: &[Service]) -> Vec<NameRoutes> {
     if !services.iter().chain(disabled).any(has_names) {
         return Vec::new();
     }
-    // For each listener, its services with the entry of `listen` that leads to it.
-    let mut listeners = BTreeMap::<SocketAddr, Vec<(usize, SocketAddr)>>::new();
+    // For each listener and the address that its clients connect to: the services that have it.
+    let mut listeners = BTreeMap::<(SocketAddr, SocketAddr), Vec<usize>>::new();
     for (position, service) in services
         .iter()
         .enumerate()
@@ -130,78 +182,66 @@ pub(super) fn route_by_names(services: &mut [Service], disabled: &[Service]) -> 
             .map(|port| (port.listener(), port.address))
             .collect();
         for &listener in &service.listeners {
-            let entry = match shared.get(&listener) {
-                Some(address) if service.listen.contains(address) => *address,
-                Some(address) => wildcard(*address),
-                None => listener,
-            };
+            let address = shared.get(&listener).copied().unwrap_or(listener);
             listeners
-                .entry(listener)
+                .entry((listener, address))
                 .or_default()
-                .push((position, entry));
+                .push(position);
         }
     }
     let (enabled_at, disabled_at) = (ByAddress::new(services), ByAddress::new(disabled));
     let mut all = BTreeMap::<_, NameRoutes>::new();
-    for (listener, mut sharing) in listeners {
-        // The first one gets the socket: the default service, whose socket then stays when names are
-        // added. The order of the file doesn't count, because the digest ignores it.
-        sharing.sort_by_key(|&(position, entry)| {
-            (
-                entry.ip().is_unspecified(),
-                has_names(&services[position]),
-                services[position].id,
-            )
-        });
-        let (_, entry) = sharing[0];
-        let own: Vec<usize> = sharing.iter().map(|(position, _)| *position).collect();
-        let levels = [
-            (own, disabled_at.at(entry)),
-            (
-                enabled_at.at(wildcard(entry)).to_vec(),
-                disabled_at.at(wildcard(entry)),
-            ),
-        ];
-        let mut here = levels[0]
-            .0
-            .iter()
-            .map(|one| &services[*one])
-            .chain(levels[0].1.iter().map(|one| &disabled[*one]));
-        if !here.any(has_names) {
+    for ((listener, address), mut sharing) in listeners {
+        // The listener of a shared port can also belong to services at all addresses.
+        let entry = if enabled_at.at(address).is_empty() {
+            wildcard(address)
+        } else {
+            address
+        };
+        let at_entry = (enabled_at.at(entry), disabled_at.at(entry));
+        let is_at_entry = |position: usize| at_entry.0.binary_search(&position).is_ok();
+        let needs_name = at_entry.0.iter().any(|one| has_names(&services[*one]))
+            || at_entry.1.iter().any(|one| has_names(&disabled[*one]));
+        if !needs_name && !sharing.iter().any(|one| has_names(&services[*one])) {
             continue;
         }
-        let routes = all
-            .entry(levels)
-            .or_insert_with_key(|levels| build_routes(levels, services, disabled));
-        routes.listeners.push(listener);
-        for &(position, own_entry) in &sharing[1..] {
+        // The first one gets the socket: the default service, whose socket then stays when names are
+        // added. The order of the file doesn't count, because the digest ignores it.
+        sharing.sort_by_key(|&position| {
+            let service = &services[position];
+            (!is_at_entry(position), has_names(service), service.id)
+        });
+        if needs_name || !is_at_entry(sharing[0]) {
+            let routes = all
+                .entry(at_entry)
+                .or_insert_with(|| build_routes(at_entry, services, disabled));
+            routes.listeners.push(listener);
+        }
+        for &position in &sharing[1..] {
             let borrowed = &mut services[position].borrowed;
             borrowed.insert(listener);
-            borrowed.extend((own_entry == entry).then_some(entry));
+            borrowed.extend(is_at_entry(position).then_some(entry));
         }
     }
     all.into_values().collect()
 }
 
-/// `levels` has the positions of the enabled and of the disabled services: first those at the
-/// listener's own address, then those at the wildcard address.
+/// The first argument has the positions of the enabled and of the disabled services at an address.
 fn build_routes(
-    levels: &[(Vec<usize>, &[usize])],
+    (enabled_here, disabled_here): (&[usize], &[usize]),
     services: &[Service],
     disabled: &[Service],
 ) -> NameRoutes {
     let mut routes = NameRoutes::default();
-    for (enabled_here, disabled_here) in levels {
-        let enabled_here = enabled_here.iter().map(|one| (&services[*one], true));
-        let disabled_here = disabled_here.iter().map(|one| (&disabled[*one], false));
-        for (service, is_enabled) in enabled_here.chain(disabled_here) {
-            let id = is_enabled.then_some(service.id);
-            if !has_names(service) {
-                routes.default = routes.default.or(id);
-            }
-            for name in &service.server_names {
-                routes.names.entry(name_key(name).to_owned()).or_insert(id);
-            }
+    let enabled_here = enabled_here.iter().map(|one| (&services[*one], true));
+    let disabled_here = disabled_here.iter().map(|one| (&disabled[*one], false));
+    for (service, is_enabled) in enabled_here.chain(disabled_here) {
+        let id = is_enabled.then_some(service.id);
+        if !has_names(service) {
+            routes.default = routes.default.or(id);
+        }
+        for name in &service.server_names {
+            routes.names.entry(name_key(name).to_owned()).or_insert(id);
         }
     }
     routes
@@ -211,17 +251,18 @@ fn build_routes(
 mod tests {
     use chinthe_wire::service_id;
 
-    use crate::{Config, NameRoutes};
+    use crate::{Config, Lint, NameRoutes};
 
     fn parse(services: &[(&str, &str, &str)]) -> Result<Config, String> {
+        parse_with_lints(services).map(|(config, _)| config)
+    }
+
+    fn parse_with_lints(services: &[(&str, &str, &str)]) -> Result<(Config, Vec<Lint>), String> {
         let mut text = "[cluster]\nname = 'a'\nnodes = { ha1 = '10.0.0.1' }\n[[vip]]\nname = 'v'\naddress = '10.0.0.9'\ninterface = 'eth0'\n".to_owned();
         for (name, listen, more) in services {
             text = format!("{text}[[service]]\nname = '{name}'\nlisten = [{listen}]\n{more}\n");
         }
-        let parsed = crate::parse(&text, "test.toml");
-        parsed
-            .map(|(config, _)| config)
-            .map_err(|problems| problems.to_string())
+        crate::parse(&text, "test.toml").map_err(|problems| problems.to_string())
     }
 
     fn routes(listener: &str, names: &[(&str, Option<&str>)], default: Option<&str>) -> NameRoutes {
@@ -281,21 +322,77 @@ mod tests {
     }
 
     #[test]
-    fn a_named_service_at_one_address_leaves_the_other_clients_to_the_services_at_all_addresses() {
+    fn the_services_at_all_addresses_are_no_fallback_for_those_at_one_address() {
+        for share_port in ["", "share_port = true"] {
+            let named = |name| format!("server_names = ['{name}']\n{share_port}");
+            let config = parse(&[
+                ("git", "'10.0.0.9:443'", named("a.org").as_str()),
+                ("inner", "'443'", named("b.org").as_str()),
+                ("web", "'443'", share_port),
+            ])
+            .unwrap();
+            let listener = config.services[0].listeners[0];
+            let mut all = config.name_routes.iter();
+            assert_eq!(
+                all.find(|routes| routes.listeners.contains(&listener)),
+                Some(&routes(
+                    &listener.to_string(),
+                    &[("a.org", Some("git"))],
+                    None
+                ))
+            );
+        }
+    }
+
+    #[test]
+    fn a_service_without_names_gets_all_clients_of_its_shared_port() {
         let config = parse(&[
-            ("git", "'10.0.0.9:443'", "server_names = ['a.org']"),
-            ("web", "'443'", ""),
+            ("inner", "'443'", "server_names = ['a']\nshare_port = true"),
+            ("web", "'10.0.0.9:443'", "share_port = true"),
         ])
         .unwrap();
-        assert_eq!(
-            config.name_routes,
-            [routes(
-                "10.0.0.9:443",
-                &[("a.org", Some("git"))],
-                Some("web")
-            )]
-        );
-        assert_eq!(config.count_listeners(), 2);
+        assert_eq!(config.name_routes, []);
+        let services = config.services.iter();
+        let owned = services.map(|one| one.owned(&one.listeners).count());
+        assert_eq!(owned.collect::<Vec<_>>(), [0, 1]);
+    }
+
+    #[test]
+    fn only_services_at_one_socket_need_the_same_senders_of_headers() {
+        let behind_proxy = "accept_proxy = ['10.0.0.5']";
+        let git = ("git", "'10.0.0.9:443'", "server_names = ['a.org']");
+        parse(&[git, ("web", "'443'", behind_proxy)]).unwrap();
+    }
+
+    #[test]
+    fn a_service_that_loses_clients_to_one_address_gets_a_warning_until_it_listens_there() {
+        let (a, b) = ("server_names = ['a.org']", "server_names = ['b.org']");
+        let both = "'443', '10.0.0.9:443'";
+        for (at_vip, listen, other, share_port, is_reported) in [
+            (a, "'443'", "", false, true),
+            (a, "'443'", b, false, true),
+            (a, "'443'", a, false, false),
+            (a, both, "", false, false),
+            (a, both, "", true, false),
+            (a, "'10.0.0.1:443'", "", false, false),
+            ("", "'443'", b, false, false),
+            ("", "'443'", b, true, true),
+        ] {
+            let options =
+                [at_vip, other].map(|names| format!("{names}\nshare_port = {share_port}"));
+            let (_, lints) = parse_with_lints(&[
+                ("near", "'10.0.0.9:443'", options[0].as_str()),
+                ("far", listen, options[1].as_str()),
+            ])
+            .unwrap();
+            let text = crate::warnings("F", &lints);
+            assert_eq!(
+                text.contains("`far` gets no clients at 10.0.0.9:443")
+                    && text.contains("add \"10.0.0.9:443\" to `listen`"),
+                is_reported,
+                "{listen} {options:?}: {text}"
+            );
+        }
     }
 
     #[test]

@@ -66,6 +66,10 @@ pub(super) fn share_ports<'s>(
                 }
             }
             for port in shared {
+                // `listen` can have both a VIP and all addresses.
+                if service.shared_ports.contains(&port) {
+                    continue;
+                }
                 // The rules recognize an answer by the VIP and the listener's port.
                 let name = match port.transport {
                     Transport::Tcp => port.address.to_string(),
