@@ -626,6 +626,38 @@ fn each_warning_has_its_message_and_hint() {
 }
 
 #[test]
+fn a_deny_that_leaves_no_client_and_a_network_with_host_bits_are_warnings() {
+    const ALL: &str = "refuses all clients";
+    const BITS: &str = "10.9.3.1/2 has host bits: it stands for all of 0.0.0.0/2";
+    for (options, expected) in [
+        ("allow = ['10.9.3.0/24']\ndeny = ['0.0.0.0/0']", Some(ALL)),
+        (
+            "allow = ['10.0.0.0/24', 'fd00::/8']\ndeny = ['10.0.0.128/25', '10.0.0.0/25']",
+            Some(ALL),
+        ),
+        ("deny = ['0.0.0.0/0']", Some(ALL)),
+        ("deny = ['0.0.0.0/0']\naccept_proxy = ['10.0.0.1']", None),
+        ("allow = ['10.0.0.0/24']\ndeny = ['10.0.0.0/25']", None),
+        (
+            "allow = ['10.0.0.0/24', '10.1.0.1']\ndeny = ['10.0.0.0/16']",
+            None,
+        ),
+        ("allow = ['10.9.3.1/2']", Some(BITS)),
+        ("deny = ['10.9.3.1/2']", Some(BITS)),
+        ("accept_proxy = ['10.9.3.1/2']", Some(BITS)),
+    ] {
+        let found = lints(&format!(
+            "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['0.0.0.0:80']\n\
+             backend = [{{ name = 'b', address = '10.0.0.3:80' }}]\n{options}\n"
+        ));
+        assert!(
+            expected.map_or(found.is_empty(), |text| found.contains(text)),
+            "{options}: {found}"
+        );
+    }
+}
+
+#[test]
 fn an_address_without_a_listener_is_a_warning_if_its_vip_is_meant_for_services() {
     for (listen, options, is_reported) in [
         ("[::]:80", "track = [{ service = 'web' }]", true),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chinthe_model::{Candidacy, Tracked, Weight};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use toml_writer::ToTomlKey;
 
 use super::lookups::enabled_services;
@@ -43,6 +44,8 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
             findings.lint(&section.span, message, "add a `[[service.backend]]`");
         }
         lint_repeated_backends(service, section, findings);
+        lint_host_bits(section, findings);
+        lint_deny(service, section, findings);
         if service.forward != section.get(key::SERVICE_FORWARD) {
             let message = format!(
                 "the proxy serves UDP service {}: `forward = \"kernel\"` is for TCP",
@@ -135,6 +138,63 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
                 "check the program on this node, for example at 127.0.0.1",
             );
         }
+    }
+}
+
+/// `10.9.3.1/2` is probably a typing error for `/32` or `/24`, and has a quarter of all addresses.
+fn lint_host_bits(service: &Section, findings: &mut Findings<'_>) {
+    for option in [
+        key::SERVICE_ALLOW,
+        key::SERVICE_DENY,
+        key::SERVICE_ACCEPT_PROXY,
+    ] {
+        for entry in service.list_at(option) {
+            let (written, network) = (entry.value, entry.value.trunc());
+            if written != network {
+                let message = format!("{written} has host bits: it stands for all of {network}");
+                let hint = format!(
+                    "write \"{}\" for one address, or \"{network}\" for this network",
+                    written.addr()
+                );
+                findings.lint(&entry.span, message, hint);
+            }
+        }
+    }
+}
+
+/// In nginx the first rule that matches applies, so a list of `allow` ends with `deny all` there.
+fn lint_deny(service: &Service, section: &Section, findings: &mut Findings<'_>) {
+    if service.deny.is_empty() {
+        return;
+    }
+    let denied = IpNet::aggregate(&service.deny);
+    let is_denied = |network: &IpNet| {
+        let after = denied.partition_point(|one| one.network() <= network.network());
+        denied[..after]
+            .last()
+            .is_some_and(|one| one.contains(network))
+    };
+    let everywhere = [IpNet::V4(Ipv4Net::default()), IpNet::V6(Ipv6Net::default())];
+    let allowed = if service.allow.is_empty() {
+        &everywhere[..]
+    } else {
+        &service.allow[..]
+    };
+    // A PROXY header can name a client of either IP version.
+    let [has_ipv6, has_ipv4] = [false, true].map(|is_ipv4| {
+        !service.accept_proxy.is_empty() || service.listen.iter().any(|at| at.is_ipv4() == is_ipv4)
+    });
+    let mut possible = allowed.iter().filter(|network| match network {
+        IpNet::V4(_) => has_ipv4,
+        IpNet::V6(_) => has_ipv6,
+    });
+    if possible.all(is_denied) {
+        let message = format!(
+            "service {} refuses all clients: `deny` covers all that it allows",
+            shown(&service.name)
+        );
+        let hint = "`deny` takes precedence over `allow`, and `allow` alone refuses all other clients; remove the wide networks from `deny`";
+        findings.lint(&section.span_of(key::SERVICE_DENY), message, hint);
     }
 }
 
