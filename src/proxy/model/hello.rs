@@ -1,7 +1,17 @@
 //! The server name in a client's first bytes (RFC 6066, section 3).
+//!
+//! Only the lengths that lead to the name are read. A TLS library also refuses the versions and
+//! extensions that it couldn't serve itself, but that is for the backend to decide.
 
-use rustls::ContentType;
-use rustls::server::Acceptor;
+/// The content type of a handshake record, and the major version of SSL 3.0 and all later ones.
+const RECORD_START: [u8; 2] = [22, 3];
+const CLIENT_HELLO: u8 = 1;
+/// The bytes of a hello's version and its random number.
+const FIXED_FIELDS: usize = 2 + 32;
+const SERVER_NAME_EXTENSION: [u8; 2] = [0, 0];
+const HOST_NAME: [u8; 1] = [0];
+/// The limit of DNS (RFC 1035). It also bounds the work for the name's suffixes.
+const LONGEST_NAME: usize = 255;
 
 /// A hello of this size counts as another protocol. With post-quantum keys, one has about 2 kB.
 pub(crate) const LONGEST_HELLO: usize = 32 * 1024;
@@ -18,36 +28,74 @@ pub enum Hello {
 }
 
 /// Reads all `bytes` that a client has sent so far.
-pub fn read_hello(mut bytes: &[u8]) -> Hello {
-    // rustls would wait for a whole record header, but a request can be shorter.
-    if bytes
-        .first()
-        .is_some_and(|first| *first != u8::from(ContentType::Handshake))
-    {
-        return Hello::Other;
-    }
-    let is_too_long = bytes.len() >= LONGEST_HELLO;
-    let mut acceptor = Acceptor::default();
-    while !bytes.is_empty() {
-        if acceptor.read_tls(&mut bytes).is_err() {
+pub fn read_hello(bytes: &[u8]) -> Hello {
+    let mut records = Fields(bytes);
+    let mut message = Vec::new();
+    loop {
+        // A request in another protocol can be shorter than a record's header.
+        let mut start = records.0.iter().zip(RECORD_START);
+        if start.any(|(byte, expected)| *byte != expected) {
             return Hello::Other;
         }
-        match acceptor.accept() {
-            Ok(Some(accepted)) => {
-                let named = |name: &str| Hello::Named(name.to_owned());
-                return accepted
-                    .client_hello()
-                    .server_name()
-                    .map_or(Hello::Other, named);
+        let Some(record) = records.take(3).and_then(|_| records.take_vector(2)) else {
+            return if bytes.len() < LONGEST_HELLO {
+                Hello::Incomplete
+            } else {
+                Hello::Other
+            };
+        };
+        message.extend_from_slice(record.0);
+        match message.split_first() {
+            Some((&CLIENT_HELLO, rest)) => {
+                if let Some(hello) = Fields(rest).take_vector(3) {
+                    return find_name(hello).map_or(Hello::Other, Hello::Named);
+                }
             }
-            Ok(None) => {}
-            Err(_) => return Hello::Other,
+            Some(_) => return Hello::Other,
+            None => {}
         }
     }
-    if is_too_long {
-        Hello::Other
-    } else {
-        Hello::Incomplete
+}
+
+/// `hello` is the body of a `ClientHello` (RFC 8446, section 4.1.2).
+fn find_name(mut hello: Fields<'_>) -> Option<String> {
+    hello.take(FIXED_FIELDS)?;
+    // The session's id, the cipher suites and the methods of compression.
+    for length_bytes in [1, 2, 1] {
+        hello.take_vector(length_bytes)?;
+    }
+    let extensions = hello.take_vector(2)?;
+    let mut extension = extensions.find_entry(&SERVER_NAME_EXTENSION)?;
+    let name = extension.take_vector(2)?.find_entry(&HOST_NAME)?.0;
+    let name = name.strip_suffix(b".").unwrap_or(name);
+    (1..=LONGEST_NAME)
+        .contains(&name.len())
+        .then(|| String::from_utf8_lossy(name).to_ascii_lowercase())
+}
+
+/// The unread bytes of a TLS structure. Each method returns `None` if they end too early.
+struct Fields<'b>(&'b [u8]);
+
+impl<'b> Fields<'b> {
+    fn take(&mut self, count: usize) -> Option<&'b [u8]> {
+        self.0.split_off(..count)
+    }
+
+    /// Takes a length of `length_bytes` bytes, and then that many bytes.
+    fn take_vector(&mut self, length_bytes: usize) -> Option<Self> {
+        let digits = self.take(length_bytes)?.iter();
+        let length = digits.fold(0, |length, byte| length << 8 | usize::from(*byte));
+        self.take(length).map(Self)
+    }
+
+    /// The content of the first entry with this type, in a list of types and vectors.
+    fn find_entry(mut self, kind: &[u8]) -> Option<Self> {
+        loop {
+            let (found, content) = (self.take(kind.len())?, self.take_vector(2)?);
+            if found == kind {
+                return Some(content);
+            }
+        }
     }
 }
 
@@ -120,6 +168,35 @@ mod tests {
         );
     }
 
+    /// A hello of the version 3.`minor` with the name between other extensions, each given by its type.
+    fn bare_hello(minor: u8, name: &str, before: &[u8], after: &[u8]) -> Vec<u8> {
+        let vector = |bytes: &[u8]| [&(bytes.len() as u16).to_be_bytes()[..], bytes].concat();
+        let others =
+            |kinds: &[u8]| Vec::from_iter(kinds.iter().flat_map(|kind| [0, *kind, 0, 1, 7]));
+        let names = vector(&[vec![0], vector(name.as_bytes())].concat());
+        let extensions = [others(before), vec![0, 0], vector(&names), others(after)].concat();
+        let suites = vec![0, 0, 2, 0, 0x2f, 1, 0];
+        let body = [vec![3, minor], vec![0; 32], suites, vector(&extensions)].concat();
+        [
+            vec![22, 3, 1],
+            vector(&[vec![1, 0], vector(&body)].concat()),
+        ]
+        .concat()
+    }
+
+    proptest! {
+        #[test]
+        fn a_hello_has_its_name_whatever_its_version_its_labels_and_its_other_extensions_are(
+            minor in 0..5_u8,
+            name in "[a-z_*-]{1,70}(\\.[a-z0-9-]{1,70}){0,2}",
+            before in prop::collection::vec(1..60_u8, 0..6),
+            after in prop::collection::vec(1..60_u8, 0..6),
+        ) {
+            let hello = bare_hello(minor, &name, &before, &after);
+            prop_assert_eq!(read_hello(&hello), Hello::Named(name));
+        }
+    }
+
     #[test]
     fn a_final_dot_is_no_part_of_the_name() {
         // rustls sends no final dot.
@@ -141,6 +218,7 @@ mod tests {
             b"GET / HTTP/1.1",
             b"\x16\x03\x01\x00\x04\x02\0\0\0",
             &nameless,
+            &bare_hello(3, &"a.".repeat(200), &[], &[]),
             &huge[..LONGEST_HELLO],
         ] {
             assert_eq!(read_hello(bytes), Hello::Other);
