@@ -19,22 +19,33 @@ impl WorkerContext {
         service: ServiceIndex,
         address: IpAddr,
     ) -> Result<Option<SourcePermit>, Rejection> {
-        let plan = &self.plan.services[service.position()];
-        let id = plan.id;
-        if self.orders.is_blocked(id, address) {
-            return Err(Rejection::Blocked);
-        }
-        let has_lists = !plan.allow.is_empty() || !plan.deny.is_empty();
-        if has_lists && !chinthe_config::is_admitted(address, &plan.allow, &plan.deny) {
-            return Err(Rejection::NotAllowed);
+        if let Some(reason) = self.refusal_by_address(service, address) {
+            return Err(reason);
         }
         let permit = if self.limits_sources(service) {
             Some(self.take_source_permit(service, address.into())?)
         } else {
             None
         };
+        let id = self.service_id(service);
         self.arrivals.record(id, address, self.now);
         Ok(permit)
+    }
+
+    /// Why a service refuses each client with this address, if it does.
+    #[inline]
+    pub(crate) fn refusal_by_address(
+        &self,
+        service: ServiceIndex,
+        address: IpAddr,
+    ) -> Option<Rejection> {
+        let plan = &self.plan.services[service.position()];
+        if self.orders.is_blocked(plan.id, address) {
+            return Some(Rejection::Blocked);
+        }
+        let has_lists = !plan.allow.is_empty() || !plan.deny.is_empty();
+        (has_lists && !chinthe_config::is_admitted(address, &plan.allow, &plan.deny))
+            .then_some(Rejection::NotAllowed)
     }
 
     fn take_source_permit(

@@ -1,6 +1,6 @@
 //! The choice among the services of a listener, by a client's TLS server name.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::plan::ServiceIndex;
@@ -12,6 +12,8 @@ use chinthe_model::ServiceId;
 pub(crate) struct Routes {
     names: HashMap<String, Option<ServiceIndex>>,
     default: Option<ServiceIndex>,
+    /// Each service that a client can reach.
+    pub(crate) services: BTreeSet<ServiceIndex>,
     /// Keeps the indexes from being given to other services.
     _accepting: Vec<Arc<()>>,
 }
@@ -23,7 +25,9 @@ impl Routes {
         accepting: Vec<Arc<()>>,
     ) -> Self {
         let names = routes.names.iter();
+        let ids = routes.names.values().chain([&routes.default]);
         Self {
+            services: ids.filter_map(|id| id.and_then(&index_of)).collect(),
             names: names
                 .map(|(name, id)| (name.clone(), id.and_then(&index_of)))
                 .collect(),

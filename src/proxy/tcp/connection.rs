@@ -691,9 +691,11 @@ impl Connection {
         let endpoint = match &self.stage {
             Stage::Relaying(relay) => Some(relay.endpoint()),
             Stage::Connecting(stage) => stage.attempt.as_ref().map(|one| one.target.endpoint()),
-            // The check follows when the header and the service are known.
+            // The check follows when the header is known.
             Stage::Accepted => return None,
-            Stage::ByName(_) if self.is_undecided() => return None,
+            Stage::ByName(_) if self.is_undecided() => {
+                return self.refusal_of_any_name(self.client_address()?.ip(), context);
+            }
             Stage::ByName(_) | Stage::Queued(_) | Stage::AwaitingVerdict { .. } => None,
         };
         context.ordered_end(self.service, self.client_address(), endpoint, slot)

@@ -3,14 +3,18 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::clients::block;
 use super::harness::{Backend, Service, Setup, read_error, wait_until};
+use super::source_limits::{SECOND, try_connect};
 use crate::{
     Listeners, Plan, Pool, PoolTarget, Pools, Rejection, example_hello, listen,
     receive_connections, send_connections,
 };
-use chinthe_config::Config;
+use chinthe_config::{Config, HELLO_TIMEOUT};
+use chinthe_model::{Block, ClientOrders, MemberId, OverrideStamp};
 use chinthe_wire::service_id;
 
 /// A proxy with a service for each letter. Its backend sends that letter, and then returns all bytes.
@@ -243,6 +247,64 @@ fn the_rules_of_the_default_service_do_not_apply_to_the_named_ones() {
         [sites.site_of("a.org"), sites.site_of("d.org")],
         [Ok('a'), RESET]
     );
+}
+
+/// Whether a silent client from the second address is reset before its time for a hello is over.
+fn is_silent_client_reset(sites: &Sites) -> bool {
+    let began = Instant::now();
+    let client = try_connect(SECOND, &sites.service).map_err(|error| error.kind());
+    client.and_then(|mut client| site(&mut client)) == RESET && began.elapsed() < HELLO_TIMEOUT
+}
+
+#[test]
+fn a_client_that_all_services_refuse_takes_no_place_among_the_undecided_ones() {
+    let sites = Sites::start(&[NAMED[0], ("d", "")], None);
+    let mut early = try_connect(SECOND, &sites.service).unwrap();
+    sites.await_places(1, 0);
+    let began = Instant::now();
+    block(&sites.service, &[SECOND]);
+    assert_eq!(site(&mut early), RESET);
+    assert!(began.elapsed() < HELLO_TIMEOUT / 2);
+    assert!(is_silent_client_reset(&sites));
+    sites.await_idle();
+
+    let denying = Sites::start(
+        &[("a", "server_names = ['a.org']\ndeny = ['127.0.0.2']")],
+        None,
+    );
+    assert!(is_silent_client_reset(&denying));
+}
+
+#[test]
+fn a_client_that_one_service_blocks_reaches_the_others_but_displaces_no_client() {
+    let sites = Sites::start(&[NAMED[0], ("d", "")], Some(4));
+    let block = Block {
+        network: std::net::IpAddr::from(SECOND).into(),
+        service: Some(service_id("d")),
+        exceptions: Vec::new(),
+        stamp: OverrideStamp {
+            milliseconds: 1,
+            writer: MemberId(1),
+        },
+    };
+    let orders = Arc::new(ClientOrders {
+        blocks: vec![block],
+        ..ClientOrders::default()
+    });
+    sites
+        .service
+        .apply(|proxy| proxy.set_client_orders(&orders));
+    let mut blocked = try_connect(SECOND, &sites.service).unwrap();
+    blocked.write_all(&hello("a.org")).unwrap();
+    assert_eq!(site(&mut blocked), Ok('a'));
+    drop(blocked);
+    sites.await_idle();
+
+    let mut slow = sites.send(&[]);
+    sites.await_places(1, 0);
+    assert!(is_silent_client_reset(&sites));
+    slow.write_all(&hello("a.org")).unwrap();
+    assert_eq!(site(&mut slow), Ok('a'));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
@@ -312,7 +312,7 @@ impl Worker {
                 self.connections.fill(slot, connection);
                 self.apply(slot, Outcome::Wait);
                 if is_routed {
-                    self.limit_undecided();
+                    self.limit_undecided(slot, sender.ip());
                 }
             }
             Err(Errno::AGAIN) => listener.is_ready = false,
@@ -341,16 +341,28 @@ impl Worker {
         }
     }
 
-    /// Ends the oldest client without a service if there are too many. A real client sends its hello
-    /// at once, so silent ones can't keep it out.
-    fn limit_undecided(&mut self) {
+    /// Follows the arrival of a client without a service in `slot`. If there are too many such
+    /// clients, the oldest one ends. A real client sends its hello at once, so silent ones can't keep
+    /// it out. A blocked client never displaces another one.
+    fn limit_undecided(&mut self, slot: usize, sender: IpAddr) {
+        let Some(new) = self.connections.get(slot) else {
+            return;
+        };
+        if let Some(end) = new.refusal_of_any_name(sender, &self.context) {
+            self.apply(slot, Outcome::Close(end));
+            return;
+        }
         let limits = &self.context.limits;
-        if limits.undecided.open() > limits.max_unserved()
-            && let Some(oldest) = self.context.undecided.first().copied()
-            && let Some(connection) = self.connections.get_mut(oldest.slot)
-        {
-            let outcome = connection.decide_or_give_way(oldest.slot, &mut self.context);
-            self.apply(oldest.slot, outcome);
+        if limits.undecided.open() <= limits.max_unserved() {
+            return;
+        }
+        let slot = match self.context.undecided.first() {
+            Some(oldest) if !new.is_blocked_for_a_name(sender, &self.context) => oldest.slot,
+            _ => slot,
+        };
+        if let Some(connection) = self.connections.get_mut(slot) {
+            let outcome = connection.decide_or_give_way(slot, &mut self.context);
+            self.apply(slot, outcome);
         }
     }
 

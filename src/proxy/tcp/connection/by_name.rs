@@ -5,10 +5,11 @@
 //! ```
 //!
 //! The hello stays in the socket, so the backend gets every byte, and a client needs no buffer.
-//! Meanwhile the client has a place at the node, but at no service.
+//! Meanwhile the client has a place at the node, but at no service. A client that each of the services
+//! refuses by its address is closed without waiting for its hello.
 
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -137,6 +138,37 @@ impl Connection {
         matches!(&self.stage, Stage::ByName(stage) if stage.step != Step::Place)
     }
 
+    /// The services among which the client's hello will choose. `None` at any other step.
+    fn possible_services(&self) -> Option<impl Iterator<Item = ServiceIndex>> {
+        match &self.stage {
+            Stage::ByName(stage) if stage.step == Step::Hello => {
+                Some(stage.routes.services.iter().copied())
+            }
+            _ => None,
+        }
+    }
+
+    /// Why the client with this address is refused whatever name it sends, if it is.
+    pub(crate) fn refusal_of_any_name(
+        &self,
+        address: IpAddr,
+        context: &WorkerContext,
+    ) -> Option<CloseReason> {
+        let services = self.possible_services()?;
+        let mut reasons = services.map(|service| context.refusal_by_address(service, address));
+        let first = reasons.next()??;
+        reasons
+            .all(|reason| reason.is_some())
+            .then_some(CloseReason::Rejected(first))
+    }
+
+    /// Whether the client with this address is blocked at one of the services that it may ask for.
+    pub(crate) fn is_blocked_for_a_name(&self, address: IpAddr, context: &WorkerContext) -> bool {
+        let mut services = self.possible_services().into_iter().flatten();
+        !context.orders.is_empty()
+            && services.any(|one| context.orders.is_blocked(context.service_id(one), address))
+    }
+
     /// Takes the steps that the client's bytes and the time allow.
     #[inline(never)]
     pub(super) fn advance_by_name(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
@@ -146,6 +178,7 @@ impl Connection {
         let is_late = stage
             .deadline()
             .is_some_and(|deadline| context.now >= deadline);
+        let is_address_new = stage.step == Step::Header;
         match stage.step {
             Step::Place if self.client.has_left() => return CLIENT_GONE,
             Step::Place => return Outcome::Wait,
@@ -168,7 +201,11 @@ impl Connection {
         };
         let service = match read_hello(&bytes[..count]) {
             Hello::Named(name) => stage.routes.choose(Some(&name)),
-            Hello::Incomplete if !is_late && !self.client.has_ended() => return Outcome::Wait,
+            Hello::Incomplete if !is_late && !self.client.has_ended() => {
+                let end = is_address_new
+                    .then(|| self.refusal_of_any_name(self.client_address()?.ip(), context));
+                return end.flatten().map_or(Outcome::Wait, Outcome::Close);
+            }
             Hello::Incomplete | Hello::Other => stage.routes.choose(None),
         };
         match service {
