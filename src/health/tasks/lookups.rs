@@ -141,7 +141,7 @@ async fn look_up_host(host: &str, known: &BTreeSet<IpAddr>) -> Result<BTreeSet<I
     for (is_ipv4, mut found) in [(true, ipv4), (false, ipv6)] {
         let before = known.iter().filter(|address| address.is_ipv4() == is_ipv4);
         if CUT_REPLY.contains(&found.len()) && !before.eq(&found) {
-            let all = look_up_addresses(host, is_ipv4).await;
+            let all = look_up_addresses(host, is_ipv4, found.len()).await;
             // Otherwise the query has failed, or the host's addresses are not from DNS.
             if !all.is_disjoint(&found) {
                 found = all;

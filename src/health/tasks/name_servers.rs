@@ -2,7 +2,8 @@
 //! that a name server doesn't cut short.
 //!
 //! Consul sends three records in a plain UDP reply, and with EDNS as many as fit. It doesn't mark
-//! either reply as truncated.
+//! either reply as truncated. So a cache between the two, such as dnsmasq, stores the short reply
+//! for one client, and gives it to all others.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,8 +21,8 @@ use tokio::time::timeout;
 
 /// A reply above the size of plain UDP (RFC 1035) may lack records, so TCP is tried, too.
 const SMALL_REPLY: usize = 512;
-/// How long a reply by TCP is awaited after one by UDP. A firewall may drop TCP.
-const TCP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a longer reply is awaited after a first one. A firewall may drop TCP, for example.
+const SECOND_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings of `/etc/resolv.conf`.
 struct NameServers {
@@ -50,6 +51,33 @@ impl NameServers {
         Err(failure)
     }
 
+    /// The addresses of a host. Empty after a failure.
+    async fn ask_for_addresses(&self, host: &str, kind: RecordType) -> BTreeSet<IpAddr> {
+        let found = self.ask(host, kind).await;
+        let records = found.iter().flat_map(Lookup::answers);
+        records.filter_map(|record| record.data.ip_addr()).collect()
+    }
+
+    /// A reply with no more than `plain_count` addresses can be the short one from a cache. dnsmasq
+    /// passes a query without the flag RD on, and other servers refuse it or give the same reply.
+    async fn ask_past_cache(
+        mut self,
+        host: &str,
+        kind: RecordType,
+        plain_count: usize,
+    ) -> BTreeSet<IpAddr> {
+        let first = self.ask_for_addresses(host, kind).await;
+        if first.is_empty() || first.len() > plain_count {
+            return first;
+        }
+        self.options.recursion_desired = false;
+        self.options.attempts = 1;
+        match timeout(SECOND_REPLY_TIMEOUT, self.ask_for_addresses(host, kind)).await {
+            Ok(second) if second.len() > first.len() => second,
+            _ => first,
+        }
+    }
+
     async fn ask_for_all_records(
         &self,
         server: &NameServerConfig,
@@ -74,7 +102,11 @@ impl NameServers {
         by_tcp
             .connections
             .retain(|connection| connection.protocol == ProtocolConfig::Tcp);
-        let whole = timeout(TCP_TIMEOUT, self.ask_once(by_tcp, name, kind, true)).await;
+        let whole = timeout(
+            SECOND_REPLY_TIMEOUT,
+            self.ask_once(by_tcp, name, kind, true),
+        )
+        .await;
         Ok(whole.ok().and_then(Result::ok).unwrap_or(reply))
     }
 
@@ -98,16 +130,22 @@ impl NameServers {
     }
 }
 
-/// All IPv4 or IPv6 addresses of a host in DNS. Empty after a failure.
-pub(crate) async fn look_up_addresses(host: &str, is_ipv4: bool) -> BTreeSet<IpAddr> {
+/// All IPv4 or IPv6 addresses of a host in DNS, of which a plain query has given `plain_count`. Empty
+/// after a failure.
+pub(crate) async fn look_up_addresses(
+    host: &str,
+    is_ipv4: bool,
+    plain_count: usize,
+) -> BTreeSet<IpAddr> {
     let kind = if is_ipv4 {
         RecordType::A
     } else {
         RecordType::AAAA
     };
-    let found = async { NameServers::read()?.ask(host, kind).await }.await;
-    let records = found.iter().flat_map(Lookup::answers);
-    records.filter_map(|record| record.data.ip_addr()).collect()
+    match NameServers::read() {
+        Ok(servers) => servers.ask_past_cache(host, kind, plain_count).await,
+        Err(_) => BTreeSet::new(),
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -168,12 +206,16 @@ mod tests {
     use super::*;
 
     /// What a server replies: a code and a number of addresses. The arguments are whether the query
-    /// has come by TCP, and whether it has EDNS.
-    type Script = fn(bool, bool) -> Option<(ResponseCode, u8)>;
+    /// has come by TCP, whether it has EDNS, and whether it desires recursion.
+    type Script = fn(bool, bool, bool) -> Option<(ResponseCode, u8)>;
 
     fn reply(query: &[u8], is_tcp: bool, script: Script) -> Option<Vec<u8>> {
         let query = Message::from_vec(query).unwrap();
-        let (code, count) = script(is_tcp, query.edns.is_some())?;
+        let (code, count) = script(
+            is_tcp,
+            query.edns.is_some(),
+            query.metadata.recursion_desired,
+        )?;
         let mut reply = Message::error_msg(query.metadata.id, query.metadata.op_code, code);
         let name = query.queries[0].name().clone();
         reply.add_queries(query.queries);
@@ -229,38 +271,64 @@ mod tests {
 
     #[tokio::test]
     async fn the_next_server_is_asked_only_if_the_one_before_has_failed() {
-        let second: Script = |_, _| Some((OK, 2));
-        assert_eq!(count(&[|_, _| Some((OK, 1)), second]).await, Some(1));
+        let second: Script = |_, _, _| Some((OK, 2));
+        assert_eq!(count(&[|_, _, _| Some((OK, 1)), second]).await, Some(1));
         assert_eq!(
-            count(&[|_, _| Some((ResponseCode::NXDomain, 0)), second]).await,
+            count(&[|_, _, _| Some((ResponseCode::NXDomain, 0)), second]).await,
             None
         );
         assert_eq!(
-            count(&[|_, _| Some((ResponseCode::ServFail, 0)), second]).await,
+            count(&[|_, _, _| Some((ResponseCode::ServFail, 0)), second]).await,
             Some(2)
         );
         assert_eq!(
-            count(&[|_, _| Some((ResponseCode::Refused, 0)), second]).await,
+            count(&[|_, _, _| Some((ResponseCode::Refused, 0)), second]).await,
             Some(2)
         );
-        assert_eq!(count(&[|_, _| None, second]).await, Some(2));
+        assert_eq!(count(&[|_, _, _| None, second]).await, Some(2));
     }
 
     #[tokio::test]
     async fn a_server_that_cuts_its_replies_without_a_mark_gives_all_records() {
         assert_eq!(
-            count(&[|_, has_edns| Some((OK, if has_edns { 8 } else { 3 }))]).await,
+            count(&[|_, has_edns, _| Some((OK, if has_edns { 8 } else { 3 }))]).await,
             Some(8)
         );
         assert_eq!(
-            count(&[|is_tcp, _| Some((OK, if is_tcp { 90 } else { 60 }))]).await,
+            count(&[|is_tcp, _, _| Some((OK, if is_tcp { 90 } else { 60 }))]).await,
             Some(90)
         );
     }
 
     #[tokio::test]
+    async fn a_short_reply_in_a_cache_is_completed_by_a_query_that_the_cache_passes_on() {
+        let scripts: [(Script, usize); 3] = [
+            (|_, _, recurses| Some((OK, if recurses { 3 } else { 8 })), 8),
+            (
+                |_, _, recurses| {
+                    Some(if recurses {
+                        (OK, 3)
+                    } else {
+                        (ResponseCode::Refused, 0)
+                    })
+                },
+                3,
+            ),
+            (|_, _, recurses| recurses.then_some((OK, 3)), 3),
+        ];
+        for (script, expected) in scripts {
+            let servers = NameServers {
+                config: ResolverConfig::from_name_servers(vec![start(script).await]),
+                options: ResolverOpts::default(),
+            };
+            let found = servers.ask_past_cache("pool.example.net.", RecordType::A, 3);
+            assert_eq!(found.await.len(), expected);
+        }
+    }
+
+    #[tokio::test]
     async fn a_server_without_edns_or_tcp_gives_its_records() {
-        let old: Script = |_, has_edns| {
+        let old: Script = |_, has_edns, _| {
             Some(if has_edns {
                 (ResponseCode::FormErr, 0)
             } else {
@@ -269,7 +337,7 @@ mod tests {
         };
         assert_eq!(count(&[old]).await, Some(2));
         assert_eq!(
-            count(&[|is_tcp, _| (!is_tcp).then_some((OK, 60))]).await,
+            count(&[|is_tcp, _, _| (!is_tcp).then_some((OK, 60))]).await,
             Some(60)
         );
     }
