@@ -3,8 +3,9 @@
 use std::io;
 
 use rustix::io::Errno;
-use rustls::{AlertDescription, CertificateError};
+use rustls::AlertDescription;
 
+use super::certificate_errors::explain;
 use chinthe_config::Step;
 use chinthe_model::CheckFailure;
 
@@ -76,23 +77,7 @@ pub(crate) fn of_io_error(error: io::Error) -> CheckFailure {
             )
             | rustls::Error::PeerIncompatible(_),
         ) => return CheckFailure::TlsRefused,
-        // The library's texts for these errors count seconds, so each check would be a new problem.
-        Some(rustls::Error::InvalidCertificate(
-            CertificateError::Expired | CertificateError::ExpiredContext { .. },
-        )) => {
-            return CheckFailure::Tls("the server's certificate has expired".into());
-        }
-        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
-            ..
-        })) => {
-            return CheckFailure::Tls("the server's certificate is not valid yet".into());
-        }
-        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            return CheckFailure::Tls(
-                "the server's certificate is from no authority in `ca_file`".into(),
-            );
-        }
-        // The text can list all names of the server's certificate.
+        Some(rustls::Error::InvalidCertificate(error)) => return CheckFailure::Tls(explain(error)),
         Some(error) => {
             return CheckFailure::Tls(error.to_string().chars().take(TLS_ERROR_LENGTH).collect());
         }

@@ -1,5 +1,6 @@
 //! How a check reaches a server, and reads its reply.
 
+mod certificate_errors;
 pub(super) mod connection;
 pub(super) mod conversation;
 pub(super) mod datagrams;

@@ -10,7 +10,8 @@ use tokio_rustls::TlsAcceptor;
 
 use super::*;
 
-/// `good` and `expired` are from `ca`. `own` and `own-expired` are self-signed authorities.
+/// `good` and `expired` are from `ca`. `own` and `own-expired` are self-signed authorities. The
+/// others are from `ca`, and have one flaw each.
 const CERTIFICATES: &str = "
     key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
     openssl req -x509 $key -keyout ca.key -out ca.pem -subj /CN=ca
@@ -21,7 +22,14 @@ const CERTIFICATES: &str = "
     $sign -CA ca.pem -CAkey ca.key -set_serial 1 -extfile leaf -out good.pem
     $sign -CA ca.pem -CAkey ca.key -set_serial 2 -extfile leaf -days -1 -out expired.pem
     $sign -signkey server.key -extfile authority -out own.pem
-    $sign -signkey server.key -extfile authority -days -1 -out own-expired.pem";
+    $sign -signkey server.key -extfile authority -days -1 -out own-expired.pem
+    sign=\"$sign -CA ca.pem -CAkey ca.key -set_serial 3\"
+    $sign -extfile leaf -sha512 -out sha512.pem
+    $sign -extfile authority -out authority.pem
+    for line in certificatePolicies=critical,1.2.3 extendedKeyUsage=clientAuth basicConstraints=CA:FALSE; do
+        echo $line >extension
+        $sign -extfile extension -out ${line%%=*}.pem
+    done";
 
 struct Files(PathBuf);
 
@@ -113,7 +121,30 @@ async fn with_a_ca_file_the_server_needs_a_valid_certificate_for_its_name() {
             "not valid for name",
         ),
         ("ca.pem", "", ip, "expired.pem", "has expired"),
-        ("ca.pem", "", ip, "own.pem", "invalid peer certificate"),
+        ("ca.pem", "", ip, "own.pem", "is marked as an authority"),
+        ("ca.pem", "", ip, "authority.pem", "again with `CA:FALSE`"),
+        ("ca.pem", "", ip, "sha512.pem", "again with SHA-256"),
+        (
+            "ca.pem",
+            "",
+            ip,
+            "certificatePolicies.pem",
+            "without `critical`",
+        ),
+        (
+            "ca.pem",
+            "",
+            ip,
+            "extendedKeyUsage.pem",
+            "not meant for servers",
+        ),
+        (
+            "ca.pem",
+            "",
+            "server",
+            "basicConstraints.pem",
+            "has no subject alternative name",
+        ),
         ("own.pem", "", ip, "good.pem", "from no authority"),
         ("own.pem", "", "a.example", "own.pem", ""),
         ("own.pem", "", "b.example", "own.pem", "not valid for name"),
@@ -128,7 +159,10 @@ async fn with_a_ca_file_the_server_needs_a_valid_certificate_for_its_name() {
     }
     let options = files.options("ca.pem", "").unwrap();
     let without_key = files.failure(["good.pem", "ca.key"], &options, ip).await;
-    assert!(without_key.contains("BadSignature"), "{without_key}");
+    assert!(
+        without_key.contains("doesn't match a signature"),
+        "{without_key}"
+    );
     let unverified = TlsOptions::default();
     assert_eq!(
         files

@@ -142,7 +142,7 @@ fn judge(service: &Service, results: &Results) -> Vec<Finding> {
         let may_be_served = !all_fail || backend.check.passes_on_one;
         let hint = if *failure == CheckFailure::TlsRefused {
             TLS_REFUSED_HINT
-        } else if failure.is_unexpected_reply() {
+        } else if failure.is_unexpected_reply() || matches!(failure, CheckFailure::Tls(_)) {
             "compare `check` with what the backend serves"
         } else {
             "start its program, open its port for this node, or look at this node's routes"
