@@ -135,6 +135,12 @@ pub(super) fn read(
         let reason = "chinthe asks the host's resolver, not these name servers; make sure that it finds the servers' names";
         header.remark(Severity::LeftOut, reason, report);
     }
+    if is_name && let Some(name) = parameters.value("resolvers") {
+        for hold in surroundings.holds_of_lost_addresses(name) {
+            let reason = "chinthe drops an address as soon as a reply lacks it, and keeps the last ones while the name has none and they pass their checks";
+            hold.remark(Severity::LeftOut, reason, report);
+        }
+    }
     if is_encrypted {
         let text = "TLS checks offer fewer ciphers and groups than haproxy's: no CBC, DHE, RSA key exchange or P-521; `chinthe doctor` tries each server, and `type = \"tls-hello\"` accepts any";
         report.for_operator(0, text);

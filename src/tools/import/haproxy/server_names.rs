@@ -179,7 +179,7 @@ fn read_test(words: &[&str]) -> Option<Test> {
         if pattern.contains('*') || pattern.starts_with('-') {
             return None;
         }
-        let name = pattern.to_ascii_lowercase();
+        let name = pattern.trim_end_matches('.').to_ascii_lowercase();
         match method {
             "str" => names.push(name),
             "end" if name.starts_with('.') => names.push(format!("*{name}")),
@@ -207,22 +207,29 @@ pub(super) fn report_differences(lines: &[&Line], rules: &[&Line], report: &mut 
     }
     for line in lines {
         let words: Vec<&str> = line.after(0).collect();
-        let patterns = words
-            .iter()
-            .skip_while(|word| **word != "end")
-            .skip(1)
-            .take_while(|word| **word != "}");
-        let is_about_names = words.iter().any(|word| word.contains("ssl_sni"));
-        if is_about_names
-            && patterns
-                .into_iter()
-                .any(|word| !word.starts_with(['.', '-']))
-        {
-            line.remark(
-                Severity::Chosen,
-                "matches whole labels only: this domain, and the names below it",
-                report,
-            );
+        for test in words.split(|word| *word == "}") {
+            if let Some(at) = test.iter().position(|word| word.contains("ssl_sni")) {
+                report_patterns(line, &test[at + 1..], report);
+            }
+        }
+    }
+}
+
+/// Reports the patterns that match other names as `server_names`. `words` has them and their flags.
+fn report_patterns(line: &Line, words: &[&str], report: &mut Report) {
+    let method = words.iter().position(|word| *word == "-m").map(|at| at + 1);
+    let is_suffix = method.is_some_and(|at| words.get(at) == Some(&"end"));
+    for (at, pattern) in words.iter().enumerate() {
+        if Some(at) == method || pattern.starts_with('-') {
+            continue;
+        }
+        if is_suffix && !pattern.starts_with('.') {
+            let reason = "matches whole labels only: this domain, and the names below it; add other names with this ending to `server_names`";
+            line.remark(Severity::LeftOut, reason, report);
+        }
+        if !words.contains(&"-i") && pattern.contains(|c: char| c.is_ascii_uppercase()) {
+            let reason = "letter case no longer counts, so the rule now applies to clients that send the name in lower case, as most do";
+            line.remark(Severity::LeftOut, reason, report);
         }
     }
 }

@@ -459,6 +459,7 @@ fn service(
     };
     let checks: Vec<HealthCheck> = servers.iter().map(read_check).collect();
     report_differences(&servers, &back_lines, &service, report);
+    report_templates(&servers, report);
     let ports: BTreeSet<u16> = common
         .listen
         .iter()
@@ -639,6 +640,23 @@ fn report_differences(
             line.number,
             format!("`agent-check` of server {}: {reason}", line.word(1)),
         );
+    }
+}
+
+/// Reports the `server-template` lines whose addresses get other shares of the clients. In haproxy
+/// each address is a server, and in chinthe all are one backend.
+fn report_templates(servers: &[(&Line, Parameters<'_>)], report: &mut Report) {
+    let used = || servers.iter().filter(|(_, own)| !own.has("disabled"));
+    let regular = used().filter(|(_, own)| !own.has("backup")).count();
+    for (line, own) in used().filter(|(line, _)| line.word(0) == "server-template") {
+        let reason = if own.has("backup") {
+            "as a backup, all its addresses get clients at once; haproxy uses one of them"
+        } else if regular > 1 {
+            "its addresses now share one `weight`, which haproxy gives to each; multiply it by their number"
+        } else {
+            continue;
+        };
+        line.remark(Severity::LeftOut, reason, report);
     }
 }
 

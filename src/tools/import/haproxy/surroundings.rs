@@ -30,6 +30,16 @@ impl<'s> Surroundings<'s> {
             .map(|(_, line)| line.word(1))
     }
 
+    /// The lines of a `resolvers` section that say how long an address stays after it has left DNS.
+    pub(super) fn holds_of_lost_addresses(self, name: &str) -> impl Iterator<Item = &'s Line> {
+        let lines = self.lines("resolvers");
+        lines
+            .filter(move |(header, line)| {
+                header.word(1) == name && line.word(0) == "hold" && line.word(1) != "valid"
+            })
+            .map(|(_, line)| line)
+    }
+
     /// The header of a `resolvers` section, if the section names its own name servers.
     pub(super) fn resolvers_with_name_servers(self, name: &str) -> Option<&'s Line> {
         let mut lines = self.lines("resolvers");

@@ -188,6 +188,29 @@ fn dispatch_and_server_template_are_backends() {
 }
 
 #[test]
+fn a_pool_whose_addresses_get_other_clients_than_in_haproxy_makes_the_import_incomplete() {
+    const POOL: &str = " server-template p 9 pool.test:80 check resolvers dns";
+    const ONE: &str = "\n server s 10.0.0.3:80 check";
+    const DNS: &str = "\nresolvers dns\n parse-resolv-conf\n hold";
+    for (rest, reason) in [
+        (String::new(), None),
+        (format!("{ONE} backup"), None),
+        (format!("{DNS} valid 10s"), None),
+        (ONE.to_owned(), Some("share one `weight`")),
+        (format!(" backup{ONE}"), Some("haproxy uses one of them")),
+        (format!("{DNS} nx 3s"), Some("keeps the last ones")),
+        (format!("{DNS} obsolete 30s"), Some("drops an address")),
+    ] {
+        let left_out = remarks(&listen(&format!("{POOL}{rest}")), Severity::LeftOut);
+        let is_expected = match reason {
+            Some(reason) => matches!(&left_out[..], [line] if line.contains(reason)),
+            None => left_out.is_empty(),
+        };
+        assert!(is_expected, "{rest}: {left_out:?}");
+    }
+}
+
+#[test]
 fn the_address_family_of_a_name_is_carried_over() {
     let prefer = "default-server resolve-prefer ipv6\n";
     for (defaults, line, expected) in [

@@ -36,8 +36,8 @@ fn the_usual_spellings_of_a_server_name_are_converted() {
             "tls= tls-a=*.a.org",
         ),
         (
-            " use_backend a if { req.ssl_sni -i -m end a.org }",
-            "tls-a=*.a.org,a.org",
+            " use_backend a if { req.ssl_sni -i a.org a.org. }",
+            "tls-a=a.org",
         ),
         (
             " acl x req.ssl_sni -i a.org\n acl x req.ssl_sni -m end .a.org\n use_backend a if x",
@@ -59,6 +59,36 @@ fn the_usual_spellings_of_a_server_name_are_converted() {
         let imported = frontend(&format!("{WAIT}{rules}"));
         assert_eq!(services(&imported), expected, "{rules}");
         assert!(imported.is_complete(), "{rules}: {:?}", imported.report);
+    }
+}
+
+#[test]
+fn a_pattern_that_matches_other_names_than_in_haproxy_makes_the_import_incomplete() {
+    for (test, expected, reason) in [
+        (
+            "req.ssl_sni -i -m end a.org",
+            "tls-a=*.a.org,a.org",
+            "whole labels",
+        ),
+        ("req.ssl_sni A.org", "tls-a=a.org", "letter case"),
+        (
+            "req.ssl_sni,lower -m end .A.org",
+            "tls-a=*.a.org",
+            "letter case",
+        ),
+    ] {
+        for rules in [
+            format!(" use_backend a if {{ {test} }}"),
+            format!(" acl X {test}\n use_backend a if X"),
+        ] {
+            let imported = frontend(&format!("{WAIT}{rules}"));
+            assert_eq!(services(&imported), expected, "{rules}");
+            let left_out = remarks(&imported, Severity::LeftOut);
+            assert!(
+                matches!(&left_out[..], [line] if line.contains(reason)),
+                "{rules}: {left_out:?}"
+            );
+        }
     }
 }
 
