@@ -496,6 +496,42 @@ fn an_import_that_cannot_write_to_standard_output_exits_as_one_that_has_written_
 }
 
 #[test]
+fn an_import_warns_if_it_writes_a_password_to_a_file_that_others_can_read() {
+    const SENDS: &str = "listen db\n bind :1\n option tcp-check\n tcp-check send AUTH\\ a\n server s 10.0.0.3:1 check\n";
+    const VRRP: &str = "vrrp_instance a {\n interface eth0\n virtual_router_id 1\n authentication {\n auth_type PASS\n auth_pass a\n }\n virtual_ipaddress {\n 10.0.0.9\n }\n}\n";
+    let directory = tempfile::tempdir().expect("it can be created");
+    let [input, result] = ["input", "result"].map(|name| directory.path().join(name));
+    for (option, text, mode, warns) in [
+        ("--haproxy", SENDS.to_owned(), 0o644, true),
+        ("--haproxy", SENDS.to_owned(), 0o640, false),
+        ("--haproxy", format!("{SENDS} disabled\n"), 0o644, true),
+        (
+            "--haproxy",
+            SENDS.replace("send", "expect string"),
+            0o644,
+            false,
+        ),
+        ("--keepalived", VRRP.to_owned(), 0o644, true),
+    ] {
+        fs::write(&input, &text).expect("it can be written");
+        let file = File::create(&result).expect("it can be created");
+        file.set_permissions(fs::Permissions::from_mode(mode))
+            .expect("it is ours");
+        let output = chinthe(&["import", option])
+            .arg(&input)
+            .stdout(file)
+            .output();
+        let output = output.expect("the program starts");
+        let report = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(
+            report.contains("warning: all users can read the new file"),
+            warns,
+            "{text}{report}"
+        );
+    }
+}
+
+#[test]
 fn an_import_names_the_file_that_it_has_written_and_the_vips() {
     let file = "tests/fixtures/tutorial/keepalived-ha1.conf";
     let output = run(&["import", "--keepalived", file, "--output", "/dev/null"]);

@@ -3,12 +3,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use super::arguments::ImportArguments;
-use crate::output::{fail, print_error, print_if_open};
+use crate::output::{fail, print_error, print_if_open, warning_text};
+use crate::tools::doctor::find_private_content;
 use chinthe_config::identity::{Host as _, ThisHost};
 use chinthe_config::{Failure, LARGEST_FILE, Text};
 use chinthe_import::{self as import, Severity};
@@ -22,7 +24,35 @@ pub(super) fn run(arguments: &ImportArguments) -> ExitCode {
         Err(failure) => return fail(NOTHING_WRITTEN, failure),
     };
     print_report(&imported.report, arguments.verbose);
+    if arguments.output.is_none()
+        && is_output_public()
+        && let Some(content) = find_password(&imported.toml)
+    {
+        let message = format!("all users can read the new file, and {content}");
+        let hint = "run `chmod 600` on it; `--output FILE` creates a file with that mode";
+        print_error(&warning_text(&Failure::new(message, hint)));
+    }
     ExitCode::from(u8::from(!imported.is_complete()))
+}
+
+/// Whether standard output is a file that all users can read, as a shell creates it for `>`.
+fn is_output_public() -> bool {
+    let output = io::stdout().as_fd().try_clone_to_owned();
+    let file = output.and_then(|output| File::from(output).metadata());
+    file.is_ok_and(|file| file.is_file() && file.mode() & 0o004 != 0)
+}
+
+/// The first part of an imported file that has a password, or may have one.
+fn find_password(toml: &str) -> Option<String> {
+    // The import writes `vrrp` as a comment.
+    if toml.contains("auth_pass = ") {
+        return Some("`vrrp` has a password".to_owned());
+    }
+    // A configuration has only the enabled services.
+    let all_enabled = toml.replace("\nenabled = false\n", "\n");
+    [all_enabled.as_str(), toml]
+        .into_iter()
+        .find_map(|text| find_private_content(&chinthe_config::parse(text, "").ok()?.0))
 }
 
 /// Converts the files, and writes the result to `--output` or to standard output.
@@ -222,7 +252,6 @@ mod tests {
 
     #[test]
     fn only_its_owner_can_read_the_result() {
-        use std::os::unix::fs::MetadataExt;
         let directory = Directory::new("mode");
         let path = directory.0.join("chinthe.toml");
         write(&path, "").expect("it can be written");

@@ -51,6 +51,7 @@ use self::cluster::peers::Peer;
 use self::cluster::{backends, beacons, daemon, names, peers, vips, vrrp};
 use self::firewall::forwarding;
 use self::firewall::ruleset::Ruleset;
+pub(crate) use self::host::passwords::find_private_content;
 use self::host::unit::Unit;
 use self::host::{access, files, interfaces, kernel, ports, programs};
 

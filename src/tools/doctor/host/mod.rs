@@ -4,7 +4,7 @@ pub(super) mod access;
 pub(super) mod files;
 pub(super) mod interfaces;
 pub(super) mod kernel;
-mod passwords;
+pub(super) mod passwords;
 pub(super) mod ports;
 pub(super) mod programs;
 pub(super) mod unit;

@@ -38,7 +38,7 @@ fn is_public(file: &Path) -> bool {
 }
 
 /// The first part of the configuration that has a password, or may have one.
-fn find_private_content(config: &Config) -> Option<String> {
+pub(crate) fn find_private_content(config: &Config) -> Option<String> {
     let of_vips = config.vips.iter().filter_map(|vip| {
         vip.vrrp.as_ref()?.password?;
         Some(format!("`vrrp` of `{}` has a password", vip.name))
