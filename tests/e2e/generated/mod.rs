@@ -9,8 +9,12 @@ use crate::support::harness::Test;
 
 /// One test for each selected seed of each generator.
 pub(crate) fn tests() -> Vec<Test> {
-    let generators: &[seeds::Generator] =
-        &[age::GENERATOR, beside_haproxy::GENERATOR, status::GENERATOR];
+    let generators: &[seeds::Generator] = &[
+        age::GENERATOR,
+        beside_haproxy::GENERATOR,
+        beside_haproxy::frontends::GENERATOR,
+        status::GENERATOR,
+    ];
     generators
         .iter()
         .flat_map(seeds::Generator::tests)

@@ -9,10 +9,13 @@
 //!
 //! Each proxy has a machine of its own. Clients and backends use its loopback interface, so all
 //! addresses are equal on both sides.
+//!
+//! [`frontends`] is a second generator, for the choice of a backend by address and server name.
 
 mod backends;
 mod clients;
 mod exceptions;
+pub(super) mod frontends;
 mod generator;
 mod haproxy_cfg;
 mod ledger;

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use chinthe_lab::{Lab, Machine, Node, Sandbox};
 use rustix::mount::mount_bind;
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 
 use super::plan::{AFFECTED, Event, Naming, Plan, Server};
 use super::{backends, exceptions, haproxy_cfg};
@@ -123,23 +124,14 @@ impl<'a> Proxies<'a> {
         let Ok(status) = self.chinthe.status() else {
             return false;
         };
-        let services = status["services"].as_array().into_iter().flatten();
-        let backends: Vec<_> = services
-            .filter_map(|service| service["backends"].as_array())
-            .flatten()
-            .collect();
-        let has_verdicts = !backends.is_empty()
-            && backends
-                .iter()
-                .all(|backend| backend["health"] != "unknown");
         let plan = &self.sections[0];
         let gets_command = plan.upgrades || matches!(plan.event, Event::Drain | Event::Reload(_));
-        status["ready"] == true || has_verdicts && !gets_command
+        status["ready"] == true || has_verdicts(&status) && !gets_command
     }
 
     /// Whether no server is between two states, such as `UP 1/3`.
     fn has_haproxy_settled(&self) -> bool {
-        self.ask_haproxy("show stat").is_ok_and(|table| {
+        ask_haproxy(self.haproxy, "show stat").is_ok_and(|table| {
             let mut states = table
                 .lines()
                 .filter_map(|row| row.split(',').nth(STATUS_COLUMN));
@@ -196,7 +188,10 @@ impl<'a> Proxies<'a> {
         }
         for plan in self.sections {
             let name = haproxy_cfg::section_name(plan.own_ports);
-            let error = self.ask_haproxy(&format!("set server {name}/s{AFFECTED} state drain"))?;
+            let error = ask_haproxy(
+                self.haproxy,
+                &format!("set server {name}/s{AFFECTED} state drain"),
+            )?;
             assert_eq!(error.trim(), "");
         }
         Ok(())
@@ -234,13 +229,26 @@ impl<'a> Proxies<'a> {
         }
         Ok(())
     }
+}
 
-    fn ask_haproxy(&self, command: &str) -> io::Result<String> {
-        self.haproxy.machine().namespace().within(|| {
-            let mut admin = TcpStream::connect(haproxy_cfg::ADMIN)?;
-            admin.set_read_timeout(Some(WAIT_TIMEOUT))?;
-            admin.write_all(format!("{command}\n").as_bytes())?;
-            io::read_to_string(admin)
-        })
-    }
+/// Whether chinthe's status has backends, and a verdict for each.
+pub(super) fn has_verdicts(status: &Value) -> bool {
+    let services = status["services"].as_array().into_iter().flatten();
+    let backends: Vec<_> = services
+        .filter_map(|service| service["backends"].as_array())
+        .flatten()
+        .collect();
+    !backends.is_empty()
+        && backends
+            .iter()
+            .all(|backend| backend["health"] != "unknown")
+}
+
+pub(super) fn ask_haproxy(haproxy: &Node, command: &str) -> io::Result<String> {
+    haproxy.machine().namespace().within(|| {
+        let mut admin = TcpStream::connect(haproxy_cfg::ADMIN)?;
+        admin.set_read_timeout(Some(WAIT_TIMEOUT))?;
+        admin.write_all(format!("{command}\n").as_bytes())?;
+        io::read_to_string(admin)
+    })
 }
