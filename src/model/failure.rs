@@ -124,9 +124,9 @@ pub enum CommandFailure {
     /// The checked file can't be read.
     #[strum(to_string = "the file can't be read: {0}")]
     Unreadable(String),
-    /// The checked process is not among those that the daemon may see.
+    /// The daemon may not see all processes. The text is the option or the program that searches them.
     #[strum(
-        to_string = "`hidepid` of /proc hides other users' processes, so the check can't find `{0}`"
+        to_string = "`hidepid` of /proc hides other users' processes, so `{0}` can't find them"
     )]
     Hidden(String),
 }

@@ -77,7 +77,7 @@ pub(crate) async fn run_repeatedly(check: Check, request: Arc<Notify>, report: R
 
 pub(crate) async fn run_once(check: &Check, agent: &mut Agent) -> Result<Outcome, NoNumber> {
     match check.kind.clone() {
-        CheckKind::Command(command) => Ok(commands::run(&command, &[], check.timeout).await),
+        CheckKind::Command(command) => Ok(check_command(command, check.timeout).await),
         CheckKind::Interface(name) => Ok(check_interface(name)),
         CheckKind::Server(server) => Ok(match check_server(&server, check.timeout, agent).await {
             Err(CheckFailure::Resources) => Err(CommandFailure::Resources),
@@ -91,6 +91,43 @@ pub(crate) async fn run_once(check: &Check, agent: &mut Agent) -> Result<Outcome
             .await
             .unwrap_or(Ok(Err(CommandFailure::Resources))),
     }
+}
+
+/// A command that searches the processes fails in the same way if it may not see them.
+async fn check_command(command: Vec<String>, timeout: Duration) -> Outcome {
+    let outcome = commands::run(&command, &[], timeout).await;
+    if matches!(outcome, Err(CommandFailure::Status(..)))
+        && are_processes_hidden()
+        && let Ok(Some(program)) = spawn_blocking(move || find_process_search(&command)).await
+    {
+        return Err(CommandFailure::Hidden(program.to_owned()));
+    }
+    outcome
+}
+
+/// The first process belongs to root, and always exists.
+fn are_processes_hidden() -> bool {
+    std::fs::read("/proc/1/comm").is_err()
+}
+
+/// A program that searches the processes, if the command or one of its scripts names one.
+fn find_process_search(command: &[String]) -> Option<&'static str> {
+    const PROGRAMS: [&str; 5] = ["pgrep", "pidof", "pkill", "killall", "ps"];
+    const LARGEST_SCRIPT: usize = 64 * 1024;
+    let files = command.iter().map(Path::new);
+    let scripts = files
+        .filter(|file| file.is_absolute() && file.is_file() && commands::is_script(file))
+        .filter_map(|file| Text::read(File::open(file).ok()?, LARGEST_SCRIPT).ok())
+        .map(|script| script.text);
+    command.iter().cloned().chain(scripts).find_map(|text| {
+        let lines = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with('#'));
+        let words = lines.flat_map(|line| line.split(|c| " \t;|&()`\"'".contains(c)));
+        words
+            .filter_map(|word| word.rsplit('/').next())
+            .find_map(|name| PROGRAMS.into_iter().find(|program| *program == name))
+    })
 }
 
 /// Fails, too, if the check has an agent that can't be reached or asks for no connections.
@@ -159,11 +196,11 @@ fn check_process(name: String) -> Result<(), CommandFailure> {
             Ok(_) | Err(_) => {}
         }
     }
-    // The first process belongs to root, and always exists.
-    match std::fs::read("/proc/1/comm") {
-        Ok(_) => Err(CommandFailure::NoProcess(name)),
-        Err(_) => Err(CommandFailure::Hidden(name)),
-    }
+    Err(if are_processes_hidden() {
+        CommandFailure::Hidden(format!("process = \"{name}\""))
+    } else {
+        CommandFailure::NoProcess(name)
+    })
 }
 
 /// The running programs that look at the host's addresses only when the kernel has announced no change
@@ -275,6 +312,22 @@ fn parse_number(text: &[u8]) -> i16 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_search_of_the_processes_is_found_in_a_command_and_in_its_script() {
+        let path = std::env::temp_dir().join(format!("chinthe-search-{}", std::process::id()));
+        std::fs::write(&path, "#!/bin/sh\n# not with ps\n[ -n \"$(pidof a)\" ]\n").unwrap();
+        for (command, expected) in [
+            (vec!["/usr/bin/pgrep", "-x", "a"], Some("pgrep")),
+            (vec!["sh", "-c", "true&&killall -0 a"], Some("killall")),
+            (vec![path.to_str().unwrap()], Some("pidof")),
+            (vec!["curl", "https://a/apps"], None),
+        ] {
+            let command: Vec<_> = command.into_iter().map(str::to_owned).collect();
+            assert_eq!(find_process_search(&command), expected, "{command:?}");
+        }
+        std::fs::remove_file(path).unwrap();
+    }
 
     #[test]
     fn a_text_that_does_not_begin_with_a_number_counts_as_0() {

@@ -22,7 +22,8 @@ fn the_status_and_doctor_name_ntpd_and_a_process_that_hidepid_hides(sandbox: San
     fs::copy("/bin/sleep", &program)?;
     let mut ntpd = Command::new(program).arg("100").spawn()?;
     let text =
-        format!("{DEFAULT_CONFIG}[[check]]\nname = 'time'\nprocess = 'ntpd'\ninterval = '100ms'\n");
+        format!("{DEFAULT_CONFIG}[[check]]\nname = 'time'\nprocess = 'ntpd'\ninterval = '100ms'\n")
+            + "[[check]]\nname = 'search'\ncommand = ['pgrep', '-x', 'ntpd']\ninterval = '100ms'\n";
     let lab = cluster::with_file(sandbox, text).start()?;
     let doctor = || {
         let node = lab.node("ha2")?;
@@ -44,10 +45,14 @@ fn the_status_and_doctor_name_ntpd_and_a_process_that_hidepid_hides(sandbox: San
     Command::new("mount")
         .args(["-o", "remount,hidepid=2", "/proc"])
         .succeed()?;
-    await_listed(&lab, "ha1", "check_fails", &["`hidepid`"])?;
+    for search in ["`process = \"ntpd\"`", "`pgrep`"] {
+        await_listed(&lab, "ha1", "check_fails", &["`hidepid`", search])?;
+    }
     let said = doctor()?;
     assert!(
-        said.contains("`gid=`") && !said.contains("no process has"),
+        said.contains("`gid=`")
+            && said.contains("`pgrep` can't find")
+            && !said.contains("no process has"),
         "{said}"
     );
     ntpd.kill()?;

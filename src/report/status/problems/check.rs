@@ -90,6 +90,7 @@ pub(crate) fn check_fails(
     passes_only_on_holder: &bool,
 ) -> Wording {
     let mut hint = match checked {
+                    _ if matches!(failure, Some(CommandFailure::Hidden(_))) => HIDDEN_PROCESS_HINT.to_owned(),
                     Checked::Command => {
                         format!("try its command on that node; {RESTRICTIONS}")
                     }
@@ -99,7 +100,6 @@ pub(crate) fn check_fails(
                     Checked::ProgramAtVip => {
                         "the program listens only at the VIP, and the check connects to the loopback address; let it listen on all addresses".to_owned()
                     }
-                    Checked::Process(_) if matches!(failure, Some(CommandFailure::Hidden(_))) => HIDDEN_PROCESS_HINT.to_owned(),
                     Checked::Process(process) => format!("start `{process}` on that node"),
                     Checked::Interface(interface) => {
                         describe_interface(interface, InterfaceFault::Down).1
