@@ -311,15 +311,12 @@ impl PathCheckPlanner<'_> {
                     let backends = filter_by_ip_version(&backends, address.ip());
                     let source = if is_vip_absent_from_own_kernel(vip) {
                         Some(Source::Any)
-                    } else {
+                    } else if is_old_holder {
                         // This node still has the VIP's address, so the check has to leave through
-                        // the ring. That can't work for a forwarded service: this node's own DNAT
-                        // rules would send the check to a backend.
-                        if is_old_holder && !settings.is_forwarded {
-                            self.source_for_local_address(address, vip.settings().is_routed)
-                        } else {
-                            None
-                        }
+                        // the ring.
+                        self.source_for_local_address(address, vip.settings().is_routed)
+                    } else {
+                        None
                     };
                     let Some(source) = source else { continue };
                     if !settings.is_forwarded
@@ -380,8 +377,8 @@ impl PathCheckPlanner<'_> {
     }
 
     /// Whether this node is one of those that check the path through a VIP. The best candidates do;
-    /// without any, all other nodes do. A node on which the VIP drains can't check all services, so
-    /// it counts as no candidate here.
+    /// without any, all other nodes do. A node on which the VIP drains can check only if the holder
+    /// follows it in the ring, so it counts as no candidate here.
     fn is_chosen_to_check(&self, vip: &VipInstance) -> bool {
         let mut able = self
             .context

@@ -450,10 +450,10 @@ fn add_frontend_dnat_rules(batch: &mut NftBatch, frontend: &Frontend) {
     // A node without the VIP may be a router on the way to its holder, for example for its containers.
     let to = to.destination_port_is(address.port()).only_to_this_host();
     let turns = round_robin_map_elements(frontend.backends_of_same_ip_version());
-    let path_check = version.load_ttl(to.clone()).within(
-        &[path_check::HOP_LIMIT - MAX_HOPS],
-        &[path_check::HOP_LIMIT],
-    );
+    // A former holder's check can arrive with a TTL of the ring. Clients begin with 64, 128 or 255.
+    let path_check = version
+        .load_ttl(to.clone())
+        .within(&[129], &[path_check::HOP_LIMIT_TO_NEXT]);
     let rules = [
         (
             "to_backend",
@@ -466,10 +466,12 @@ fn add_frontend_dnat_rules(batch: &mut NftBatch, frontend: &Frontend) {
             to.clone()
                 .with_comment("ct event: only ASSURED and DESTROY; numgen mod 1 is a constant"),
         ),
-        // A former holder still has the address, but sends its own clients to the holder.
+        // A former holder still has the address, but sends its own clients and path checks to the holder.
         (
             "to_backend_from_here",
-            to.meta_is(Meta::OutputInterface, &padded_interface_name("lo")),
+            version
+                .load_ttl(to.meta_is(Meta::OutputInterface, &padded_interface_name("lo")))
+                .outside(&[path_check::HOP_LIMIT], &[path_check::HOP_LIMIT_TO_NEXT]),
         ),
     ];
     for (chain, rule) in rules {

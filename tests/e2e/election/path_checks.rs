@@ -32,6 +32,12 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(an_old_holder_with_open_connections_checks_the_new_one)
         .rewrites_packets()
         .long(),
+    test_fn!(an_old_holder_with_open_connections_replaces_one_that_forwards_no_ipv4)
+        .rewrites_packets()
+        .long(),
+    test_fn!(an_old_holder_with_open_connections_replaces_one_that_forwards_no_ipv6)
+        .rewrites_packets()
+        .long(),
     test_fn!(no_counter_and_no_order_of_backends_shows_the_checks).long(),
     test_fn!(a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup).long(),
 ];
@@ -372,6 +378,51 @@ fn an_old_holder_with_open_connections_checks_the_new_one(sandbox: Sandbox) -> O
         Some(1.0)
     );
     Ok(())
+}
+
+fn an_old_holder_with_open_connections_replaces_one_that_forwards_no_ipv4(
+    sandbox: Sandbox,
+) -> Outcome {
+    break_forwarding_beside_old_connection(sandbox, "0.0.0.0:81", "192.168.56.11:8081")
+}
+
+fn an_old_holder_with_open_connections_replaces_one_that_forwards_no_ipv6(
+    sandbox: Sandbox,
+) -> Outcome {
+    break_forwarding_beside_old_connection(sandbox, "[::]:81", "[fd56::11]:8081")
+}
+
+fn break_forwarding_beside_old_connection(
+    sandbox: Sandbox,
+    listen: &str,
+    backend: &str,
+) -> Outcome {
+    let text = DEFAULT_CONFIG.replacen(
+        "address = \"192.168.56.69\"",
+        "addresses = ['192.168.56.69/24', 'fd56::69/64']",
+        1,
+    );
+    assert_ne!(text, DEFAULT_CONFIG);
+    let service = format!(
+        "[[service]]\nname = 'direct'\nlisten = ['{listen}']\nforward = 'kernel'\n\
+         backend = [{{ name = 'web1', address = '{backend}' }}]\n"
+    );
+    let cluster = Cluster::of(cluster::with_file(sandbox, text + &service))?;
+    let (ha1, ha2) = (cluster.node("ha1")?, cluster.node("ha2")?);
+    let web1 = cluster.lab.machine("web1")?.namespace();
+    let _backend = web1.within(|| std::net::TcpListener::bind(backend))?;
+    let client = cluster.lab.machine("client")?.namespace();
+    let _open = client.within(|| TcpStream::connect((VIP, 80)))?;
+    cluster.move_vip("ha2")?;
+    cluster.wait_for("the old holder's check of `direct`", || {
+        sum(ha1, "chinthe_vip_path_up", &["service=\"direct\""]).is_ok_and(|up| up > 0.5)
+    })?;
+    assert_eq!(
+        ha1.metric("chinthe_vip_draining_connections{vip=\"vi_1\"}")?,
+        Some(1.0)
+    );
+    drop_packets(ha2.machine(), "forward", "tcp dport 8081")?;
+    Ok(cluster.await_holder("ha1", WAIT_TIMEOUT)?)
 }
 
 fn no_counter_and_no_order_of_backends_shows_the_checks(sandbox: Sandbox) -> Outcome {
