@@ -648,6 +648,12 @@ fn a_former_holder_does_not_list_the_vip_and_falls_silent_when_all_its_processes
         !listing.contains(&VIP.to_string()) && !listing.contains(&TARGET_IPV6.to_string()),
         "{listing}"
     );
+    // Calico would take an address on any other interface for that of the node.
+    let leased = ip("-4 -oneline address show dynamic")?;
+    assert!(
+        !leased.is_empty() && leased.lines().all(|line| line.contains(": lo")),
+        "{leased}"
+    );
 
     ha1.kill9_both()?;
     cluster

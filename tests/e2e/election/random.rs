@@ -456,7 +456,7 @@ impl<'a> Run<'a> {
                     return check_shares(node, nodes.len());
                 }
                 check_absent(node, "ip", "-oneline address show dev lo", "192.168.56.")?;
-                check_absent(node, "ip", "-oneline address", "chinthe-lo")?;
+                check_absent(node, "ip", "-oneline address", "lo-chinthe")?;
                 check_absent(node, "ip", "route", "254.")
             })
         })

@@ -168,7 +168,7 @@ impl Cluster {
                 .command("ip")
                 .args(["-oneline", "address", "show", "dynamic"])
                 .succeed();
-            let is_hidden = |line: &str| line.contains(": lo ") || line.contains(": chinthe-lo");
+            let is_hidden = |line: &str| line.contains(": lo ") || line.contains(": lo-chinthe");
             !leased.expect("ip works").lines().any(is_hidden)
         };
         self.wait_for("the end of the draining", || {

@@ -4,6 +4,10 @@
 //! answers ARP for such a route, and an IPv4 route has no lifetime. Therefore each address of the VIP
 //! has an *anchor*: a leased address on an interface that has no others. The kernel removes the routes
 //! of that interface together with its last address, also if no process is left.
+//!
+//! Calico takes an address of the newest interface for that of the node, whatever its scope is, unless
+//! the interface's name begins with `lo`. An anchor can't be a loopback address instead: it is also the
+//! source of the route to the next node, and the kernel sends nothing out by such a route.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -19,7 +23,7 @@ use super::{ANY_ROUTE, Kernel, LOOPBACK, RtnetlinkBatch, tunnel};
 const NETWORK: u32 = 248 << 24;
 const HOST_MASK: u32 = u32::MAX >> 6;
 /// Linux demands a number of its own for each VXLAN interface.
-const NETWORK_ID: u32 = 7700;
+const NETWORK_ID: u32 = 78_000;
 
 /// The anchor of a VIP's address. It is the same in each guard, and doesn't resemble the address, so
 /// that `grep` doesn't find it. IPv4 addresses have the same anchor only if just their first six bits differ.
@@ -43,7 +47,7 @@ pub(crate) struct AnchorInterface {
 impl AnchorInterface {
     /// Creates the interface, or finds that of an earlier guard. `None` if the kernel refuses it.
     pub(crate) async fn open(instance: u8, kernel: &Kernel) -> Option<Self> {
-        let name = format!("chinthe-lo{instance}");
+        let name = format!("lo-chinthe{instance}");
         let settings = vec![
             InfoVxlan::Id(NETWORK_ID + u32::from(instance)),
             InfoVxlan::Port(9),
