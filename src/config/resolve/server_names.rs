@@ -148,7 +148,7 @@ pub(super) fn lint_hidden_services(
             };
             if is_chosen_by_name && loses_clients {
                 let message = format!(
-                    "service {} gets no clients at {address}, whatever their server name is: {} listens at this very address",
+                    "service {} gets no clients at {address}, with any server name: {} listens at this very address",
                     shown(&service.name),
                     shown(&services[sharing[0]].name)
                 );

@@ -5,7 +5,7 @@
 //! has an *anchor*: a leased address on an interface that has no others. The kernel removes the routes
 //! of that interface together with its last address, also if no process is left.
 //!
-//! Calico takes an address of the newest interface for that of the node, whatever its scope is, unless
+//! Calico takes an address of the newest interface for that of the node, with any scope, unless
 //! the interface's name begins with `lo`. An anchor can't be a loopback address instead: it is also the
 //! source of the route to the next node, and the kernel sends nothing out by such a route.
 

@@ -148,7 +148,7 @@ impl Connection {
         }
     }
 
-    /// Why the client with this address is refused whatever name it sends, if it is.
+    /// Why the client with this address is refused with any server name, if it is.
     pub(crate) fn refusal_of_any_name(
         &self,
         address: IpAddr,
