@@ -664,7 +664,7 @@ fn upgrade_from_previous_release(
                 output("events").is_some_and(|events| {
                     // Events pass only between nodes of one version.
                     let known = if is_upgraded { upgraded.len() } else { 0 };
-                    events.contains("member.joined")
+                    events.contains("override.set")
                         && events.matches("node.upgraded").count() == known
                 })
             })?;
