@@ -553,7 +553,7 @@ fn the_paragraph_of_each_alert_names_problems_events_and_metrics_that_exist() {
     let mut metrics: Vec<&str> = metrics(&scrape).iter().map(|metric| metric.0).collect();
     // Prometheus has these itself.
     metrics.extend(["up", "prometheus_sd_discovered_targets"]);
-    let problems = ProblemKind::ALL.map(|kind| kind.as_str()).to_vec();
+    let problems = ProblemKind::ALL.map(ProblemKind::as_str).to_vec();
     let events: Vec<&str> = VOCABULARY.iter().map(|event| event.name).collect();
     let lists = [
         ("Problem", problems),

@@ -385,10 +385,7 @@ fn a_node_that_works_on_its_answer_is_awaited_until_the_timeout() {
     cluster.answer(question, b"me".to_vec());
     assert_eq!(cluster.result(ask), (Ok(b"me".to_vec()), 2 * STEP));
     let (ask, _) = cluster.ask(5 * SECOND);
-    assert_eq!(
-        cluster.result(ask),
-        (Err(NoAnswer::Late), 5 * SECOND - STEP)
-    );
+    assert_eq!(cluster.result(ask), (Err(NoAnswer::Late), 499 * STEP));
 }
 
 #[test]

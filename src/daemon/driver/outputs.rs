@@ -56,14 +56,14 @@ pub(super) fn carry_out(driver: &mut Driver, output: Output) {
             }
         }
         Output::TryNeighbour { vip, address } => {
-            guard.queue_order(&Order::TryNeighbour(vip, address))
+            guard.queue_order(&Order::TryNeighbour(vip, address));
         }
         Output::Transition(transition) => {
             health.start_notify_commands(&transition, node);
             report.report_transition(transition);
         }
         Output::AttemptFailed { vip, failure } => {
-            report.log_failed_attempt(vip, failure, core.vips())
+            report.log_failed_attempt(vip, failure, core.vips());
         }
         Output::Conflict { vip, by } => {
             if let Claimant::Member(_) = by {
@@ -106,7 +106,7 @@ pub(super) fn carry_out(driver: &mut Driver, output: Output) {
         Output::CheckBackend { backend } => health.checks.check_now(backend),
         Output::PauseHealthChecks { backend, pause } => health.checks.pause(backend, pause),
         Output::SuspectPort { backend, address } => {
-            health.checks.report_closed_port(backend, address)
+            health.checks.report_closed_port(backend, address);
         }
         Output::RunCheck { check } => health.checks.run_now(check),
         Output::CheckPaths(planned) => health.check_paths(planned, &node.config),

@@ -273,7 +273,10 @@ impl Host {
                     by: &requester.by,
                 }
                 .emit();
-                let _ = requester.answer.map(|answer| answer.send(Err(error)));
+                if let Some(answer) = requester.answer {
+                    // The send fails only if the admin client has disconnected.
+                    let _ = answer.send(Err(error));
+                }
             }
             Conclusion::Refuse(error) => {
                 let refusal = LoopRequest::Finish(Err(error), requester);

@@ -171,8 +171,12 @@ mod tests {
     /// A hello of the version 3.`minor` with the name between other extensions, each given by its type.
     fn bare_hello(minor: u8, name: &str, before: &[u8], after: &[u8]) -> Vec<u8> {
         let vector = |bytes: &[u8]| [&(bytes.len() as u16).to_be_bytes()[..], bytes].concat();
-        let others =
-            |kinds: &[u8]| Vec::from_iter(kinds.iter().flat_map(|kind| [0, *kind, 0, 1, 7]));
+        let others = |kinds: &[u8]| {
+            kinds
+                .iter()
+                .flat_map(|kind| [0, *kind, 0, 1, 7])
+                .collect::<Vec<_>>()
+        };
         let names = vector(&[vec![0], vector(name.as_bytes())].concat());
         let extensions = [others(before), vec![0, 0], vector(&names), others(after)].concat();
         let suites = vec![0, 0, 2, 0, 0x2f, 1, 0];

@@ -99,7 +99,7 @@ mod tests {
         let rows = rows.map(|(row, name)| (["s", name.as_str()], row));
         let mut table = Table::new(&mut families, ["x", "y"], rows);
         // The first batch has no such row, and the others have different numbers of them.
-        let is_rare = |row: &usize| *row > BATCH && row % 3 == 0;
+        let is_rare = |row: &usize| *row > BATCH && row.is_multiple_of(3);
         table.add_some("b", &[], &|row| is_rare(row).then_some(0.5), "Rare.");
         table.add_some("c", &[], &|_| None::<f64>, "Never.");
         for (z, factor) in [("one", 1_usize), ("two", 2)] {

@@ -120,7 +120,7 @@ impl Cluster {
             for action in self.nodes[from].endpoint.poll(self.now) {
                 match action {
                     Action::Publish(pair) => {
-                        Arc::make_mut(&mut self.nodes[from].values).extend([pair])
+                        Arc::make_mut(&mut self.nodes[from].values).extend([pair]);
                     }
                     Action::Send(to, message) => {
                         let to = (0..256).find(|one| address(*one) == to).expect("a node");
