@@ -123,7 +123,7 @@ pub(super) fn add<'a>(
     table.add(
         "chinthe_backend_last_transition_timestamp_seconds",
         &[],
-        |counts| counts.changed_at,
+        |counts| counts.changed_at.as_second() as f64,
         "When the backend's health on this node last changed, or the daemon started.",
     );
     table.add(
