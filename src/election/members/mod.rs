@@ -924,6 +924,7 @@ impl Member {
         let old = &before.advertisement;
         let has_changed = (self.incarnation, self.address, self.confirmed_dead)
             != (before.incarnation, before.address, before.confirmed_dead)
+            || (self.disagrees, &self.unseen_nodes) != (before.disagrees, &before.unseen_nodes)
             || (new.leaving, new.config) != (old.leaving, old.config)
             || new.guard_runs != old.guard_runs
             || new.has_news_for_policy(old)
