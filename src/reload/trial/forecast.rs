@@ -11,7 +11,7 @@ use chinthe_config::{Config, Failure, Service, Vip};
 /// ids, services first, so a number means the same on all nodes with that file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forecast {
-    /// The letter of each subject's [`Outlook`]. Empty on a witness.
+    /// The letter of each subject's `Outlook`. Empty on a witness.
     pub outlooks: String,
     /// The errors and warnings of the trial, the most serious first.
     pub findings: Vec<Finding>,
