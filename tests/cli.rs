@@ -133,9 +133,10 @@ impl Daemon for TestDaemon {
     fn set_override(
         &self,
         request: OverrideRequest,
-        _operator: String,
+        _operator: chinthe_report::admin::Operator,
     ) -> oneshot::Receiver<OverrideResult> {
         let entry = |setting| OverrideEntry {
+            owner: None,
             close_after: None,
             target: request.target.clone(),
             setting,
@@ -150,6 +151,7 @@ impl Daemon for TestDaemon {
         answer(
             if parse_backend("myweb/web1").is_ok_and(|known| known == request.target) {
                 Ok(OverrideReply {
+                    owner: None,
                     ended: None,
                     overrides: OverrideList {
                         entries: request.settings.iter().cloned().map(entry).collect(),

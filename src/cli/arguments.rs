@@ -135,7 +135,7 @@ Examples:
     /// Refuse a client on all nodes, and end its connections
     #[command(after_help = "\
 It acts in the proxy, and doesn't apply to `forward = \"kernel\"` and `local_ports`. With `accept_proxy`, the address in the header counts. \
-A network that has all present clients of a service needs `--force`.
+A network needs `--force` if it has all present clients of a service, or is wider than /16, or /32 for IPv6.
 Exit status: 0 done; 1 nothing was changed, or a node has not confirmed the change.
 
 Examples:
@@ -144,8 +144,8 @@ Examples:
     Block(BlockArguments),
     /// End a block
     #[command(after_help = "\
-Without a service, it also ends the blocks of that address or network in single services.
-Exit status: 0 done; 1 nothing was changed, or a node has not confirmed the change.
+It ends the block of your owner, and names those that remain. Without a service, it also ends your blocks of that address or network in single services.
+Exit status: 0 done; 1 nothing was changed, only other owners have a block, or a node has not confirmed the change.
 
 Examples:
   chinthe unblock 192.0.2.7
@@ -197,8 +197,8 @@ Examples:
     Maint(DrainArguments),
     /// End drain or maint
     #[command(after_help = "\
-For a node, the command returns when the node can hold VIPs again and has those that return to it.
-Exit status: 0 done; 1 nothing was changed, a node has not confirmed the change, or a VIP has not moved.
+It ends the override of your owner, and names those that remain. For a node, the command returns when the node can hold VIPs again and has those that return to it.
+Exit status: 0 done; 1 nothing was changed, only other owners have an override, one remains with `--wait`, a node has not confirmed the change, or a VIP has not moved.
 
 Examples:
   chinthe ready myweb/web1
@@ -514,6 +514,8 @@ pub(super) struct ConnectionsArguments {
     pub(super) common: ClientsArguments,
 }
 
+const OWNER_HELP: &str = "Whose override this is, such as the name of a pipeline; at the admin socket, the user behind `sudo` by default";
+
 #[derive(Debug, Args)]
 pub(super) struct BlockArguments {
     /// The client's address, or a network such as `192.0.2.0/24`
@@ -522,6 +524,8 @@ pub(super) struct BlockArguments {
     /// Name of the service; all services without it
     #[arg(value_name = "SERVICE")]
     pub(super) service: Option<String>,
+    #[arg(long, value_name = "NAME", help = OWNER_HELP)]
+    pub(super) owner: Option<String>,
     #[command(flatten)]
     pub(super) common: OverrideArguments,
 }
@@ -582,6 +586,8 @@ pub(super) struct StateArguments {
     /// A node instead of a backend
     #[arg(long, value_name = "NODE")]
     pub(super) node: Option<String>,
+    #[arg(long, value_name = "NAME", help = OWNER_HELP)]
+    pub(super) owner: Option<String>,
     #[command(flatten)]
     pub(super) common: OverrideArguments,
 }
@@ -681,8 +687,7 @@ pub(super) struct OverrideArguments {
     /// Why you make the change; status, page and events show it
     #[arg(long, value_name = "TEXT")]
     pub(super) reason: Option<String>,
-    /// Also if a timed change replaces one without an end, if a VIP would not be served without a
-    /// drained node, or if a block has all clients of a service
+    /// Also if the node refuses the change as harmful; `ready` and `unblock` then end the overrides of all owners
     #[arg(long)]
     pub(super) force: bool,
     /// Print the overrides of the backend, node, VIP or client as JSON, and all other text to standard error

@@ -13,15 +13,15 @@ use super::pool_address::{
 };
 use super::vip_move::{ANSWER_TIMEOUT, TextOutput, await_goal, report_connections};
 use crate::output::{print, print_error, print_report, warning_text};
-use chinthe_config::{ErrorReport, Failure, parse_network};
+use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::{AdminState, OverrideTarget};
 use chinthe_report::admin::{
-    self, AdminServer, OverrideEntry, OverrideRequest, OverrideSetting, parse_backend,
-    parse_client, parse_close_after, parse_node, parse_override_duration, parse_reason, parse_vip,
-    target_text,
+    self, AdminServer, OverrideEntry, OverrideReply, OverrideRequest, OverrideSetting,
+    parse_backend, parse_blocked_network, parse_client, parse_close_after, parse_node,
+    parse_override_duration, parse_owner, parse_reason, parse_vip, target_text,
 };
 use chinthe_report::status::goal::Goal;
-use chinthe_report::status::{Backend, Endpoint, MemberState, ProblemKind, Status, Verdict};
+use chinthe_report::status::{Backend, Endpoint, MemberState, ProblemKind, Status, Verdict, list};
 
 /// A moved VIP stays for this time by default. A forgotten move would surprise the next operator.
 const MOVE_DURATION: &str = "10m";
@@ -220,20 +220,35 @@ pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
     let target = admin_target::target_with_token(&arguments.state.common.node)?;
     let name = complete_address(arguments.state.backend.as_deref(), &target)?;
     let name = name.as_str();
-    if arguments.state.backend.is_none() {
-        return set_state(&target, AdminState::Ready, None, name, &arguments.state);
+    let before = (arguments.state.backend.as_ref())
+        .map(|_| admin::fetch_status_of(&target, name))
+        .transpose()?;
+    let reply = set_state(&target, AdminState::Ready, None, name, &arguments.state)?;
+    let backends = || {
+        before
+            .iter()
+            .flat_map(|status| named_backends(status, name))
+    };
+    backends().for_each(warn_of_addresses_out_of_service);
+    let stays_out = || {
+        let name = arguments.state.node.as_deref().unwrap_or(name);
+        let hint = "`chinthe status` lists each override with its owner; `--force` ends all";
+        Err(Failure::new(format!("`{name}` stays out of service"), hint).into())
+    };
+    if arguments.wait && keeps_out(&reply) {
+        return stays_out();
     }
-    let before = admin::fetch_status_of(&target, name)?;
-    let was_out = named_backends(&before, name).all(|backend| backend.admin != AdminState::Ready);
-    set_state(&target, AdminState::Ready, None, name, &arguments.state)?;
-    named_backends(&before, name).for_each(warn_of_addresses_out_of_service);
-    if !arguments.wait {
+    if !arguments.wait || before.is_none() {
         return Ok(());
     }
+    let was_out = backends().all(|backend| backend.admin != AdminState::Ready);
     let began = Instant::now();
     let mut address_up_since = None;
     loop {
         let status = admin::fetch_status_of(&target, name)?;
+        if (uses_of(&status, name).iter()).any(|(state, ..)| *state != AdminState::Ready) {
+            return stays_out();
+        }
         let is_done = match parse_backend(name) {
             Ok(OverrideTarget::Address { .. }) => {
                 has_address_stayed_up(&status, name, &mut address_up_since)
@@ -300,7 +315,7 @@ fn set_state(
     close_after: Option<Duration>,
     name: &str,
     arguments: &StateArguments,
-) -> Result<(), ErrorReport> {
+) -> Result<OverrideReply, ErrorReport> {
     let target = match &arguments.node {
         Some(node) => parse_node(node),
         None if parse_node(name).is_ok() => {
@@ -321,6 +336,7 @@ fn set_state(
         target,
         OverrideSetting::State(state),
         close_after,
+        arguments.owner.as_deref(),
         goal,
         &arguments.common,
     )
@@ -334,6 +350,7 @@ pub(super) fn set_weight(arguments: &WeightArguments) -> Result<(), ErrorReport>
         &target,
         parse_backend(&name),
         setting,
+        None,
         None,
         None,
         &arguments.common,
@@ -359,23 +376,27 @@ pub(super) fn move_vip(arguments: &MoveArguments) -> Result<(), ErrorReport> {
         parse_vip(&arguments.vip),
         setting,
         None,
+        None,
         Some(goal),
         &arguments.common,
     )
+    .map(drop)
 }
 
 pub(super) fn block(is_blocked: bool, arguments: &BlockArguments) -> Result<(), ErrorReport> {
     // This error has a hint of its own.
-    parse_network(&arguments.client)?;
+    parse_blocked_network(&arguments.client)?;
     let target = parse_client(&arguments.client, arguments.service.as_deref());
     set(
         &admin_target::target_with_token(&arguments.common.node)?,
         target,
         OverrideSetting::Blocked(is_blocked),
         None,
+        arguments.owner.as_deref(),
         None,
         &arguments.common,
     )
+    .map(drop)
 }
 
 /// Sets an override, and waits for its `goal` if it moves VIPs.
@@ -384,9 +405,10 @@ fn set(
     target: Result<OverrideTarget, String>,
     setting: OverrideSetting,
     close_after: Option<Duration>,
+    owner: Option<&str>,
     goal: Option<Goal>,
     arguments: &OverrideArguments,
-) -> Result<(), ErrorReport> {
+) -> Result<OverrideReply, ErrorReport> {
     let target = target.map_err(|error| {
         Failure::new(
             error,
@@ -406,7 +428,14 @@ fn set(
         })?;
     let reason = (arguments.reason.as_deref().map(parse_reason).transpose())
         .map_err(|error| Failure::new(format!("`--reason`: {error}"), "use one short line"))?;
+    let owner = owner.map(parse_owner).transpose().map_err(|error| {
+        Failure::new(
+            format!("`--owner`: {error}"),
+            "use a short name, such as `deploy`",
+        )
+    })?;
     let request = OverrideRequest {
+        owner,
         target,
         settings: vec![setting],
         duration,
@@ -425,7 +454,11 @@ fn set(
             serde_json::to_string_pretty(&reply).expect("text and numbers can be written as JSON");
         print(&format!("{json}\n"))?;
     } else {
-        print(&summary(&request.target, &reply.overrides.entries))?;
+        print(&summary(
+            &request.target,
+            &reply.overrides.entries,
+            reply.owner.as_deref(),
+        ))?;
         if let Some(ended) = reply.ended {
             print(&format!("connections ended: {ended}\n"))?;
         }
@@ -433,8 +466,10 @@ fn set(
     for warning in &reply.warnings {
         print_error(&warning_text(warning));
     }
+    // A node that another owner still drains gets no VIP back.
+    let goal = goal.filter(|goal| !(matches!(goal, Goal::Ready(_)) && keeps_out(&reply)));
     let Some((goal, before)) = goal.zip(before) else {
-        return Ok(());
+        return Ok(reply);
     };
     if let Goal::Moved { vip, node } = &goal {
         warn_of_other_file(&before, vip, node);
@@ -445,7 +480,12 @@ fn set(
         &before,
         arguments.force,
         text_output(arguments),
-    )
+    )?;
+    Ok(reply)
+}
+
+fn keeps_out(reply: &OverrideReply) -> bool {
+    reply.overrides.entries.iter().any(OverrideEntry::keeps_out)
 }
 
 /// Warns if the destination of a `move` has another configuration than the VIP's holder.
@@ -465,11 +505,25 @@ fn warn_of_other_file(status: &Status, vip: &str, destination: &str) {
     }
 }
 
-/// All overrides of the target in one line.
-fn summary(target: &OverrideTarget, overrides: &[OverrideEntry]) -> String {
-    let text = |entry: &OverrideEntry| match entry.expires {
-        Some(expires) => format!("{} until {expires:.0}", entry.setting_text()),
-        None => entry.setting_text(),
+/// All overrides of the target in one line. Those of another than the command's `owner` have theirs.
+fn summary(target: &OverrideTarget, overrides: &[OverrideEntry], owner: Option<&str>) -> String {
+    let text = |entry: &OverrideEntry| {
+        let service = match &entry.target {
+            OverrideTarget::Backend { service, .. }
+            | OverrideTarget::Client {
+                service: Some(service),
+                ..
+            } if target.includes(&entry.target) => Some(service),
+            _ => None,
+        };
+        let is_foreign = |other: &&str| entry.keeps_out() && owner.is_some_and(|own| own != *other);
+        format!(
+            "{}{}{}{}",
+            entry.setting_text(),
+            list(" in ", service, ""),
+            list(" until ", entry.expires.map(|at| format!("{at:.0}")), ""),
+            list(" by ", entry.owner.as_deref().filter(is_foreign), ""),
+        )
     };
     let settings: Vec<String> = overrides.iter().map(text).collect();
     format!("{}: {}\n", target_text(target), settings.join(", "))
@@ -484,6 +538,7 @@ mod tests {
         let timestamp = |text: &str| text.parse().expect("a valid timestamp");
         let target = parse_backend("myweb/web1").expect("a valid backend");
         let entry = |setting, expires| OverrideEntry {
+            owner: None,
             close_after: None,
             target: target.clone(),
             setting,
@@ -501,7 +556,7 @@ mod tests {
             entry(OverrideSetting::Weight(Some(5)), None),
         ];
         assert_eq!(
-            summary(&target, &overrides),
+            summary(&target, &overrides, None),
             "myweb/web1: drain until 2026-11-22T10:30:00Z, weight 5\n"
         );
     }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::model::{
     Advertisement, BackendId, CheckId, ConnectionList, Mac, MemberId, Message, OverrideStamp,
-    OverrideTarget, OverrideValue, ServiceId, Transition, VerdictChange, VipId,
+    OverrideTarget, OverrideValue, Owner, ServiceId, Transition, VerdictChange, VipId,
 };
 use crate::path_checks;
 use chinthe_election::AttemptFailure;
@@ -93,6 +93,7 @@ pub enum Output {
     OverrideExpired {
         target: OverrideTarget,
         value: OverrideValue,
+        owner: Option<Owner>,
     },
     /// A member has expired, so this node has removed its advertisement and its verdicts on
     /// backends.

@@ -13,6 +13,7 @@
 //! * `policy` plays half an hour of lasting faults and commands, and checks who holds each VIP.
 //! * `limits` plays clients and proxies, and checks that a backend's limit holds for all nodes together.
 //! * `disks` stops and starts all nodes between commands, and checks that the latest commands apply.
+//! * `owners` lets several owners give commands at the same moment, and checks that none undoes another's.
 //! * `reloads` runs the protocol of `src/reload` alone, with lost messages and restarts.
 //! * Faults at exact steps of an election: `scenarios` has named scripts, and `search` tries all
 //!   placements.
@@ -40,6 +41,7 @@ mod like_keepalived;
 mod limits;
 mod next_steps;
 mod overload;
+mod owners;
 mod path_checks;
 mod policy;
 mod reloads;

@@ -58,6 +58,7 @@ impl OverrideTable {
                 entry.stamp.milliseconds,
                 entry.stamp.writer.0,
                 entry.is_expiry_estimated.into(),
+                (entry.owner.as_ref()).map_or(0, |owner| text_hash(&owner.to_string())),
             ];
             let bucket = of_target as Bucket;
             let sum = self.hashes.entry(bucket).or_default();

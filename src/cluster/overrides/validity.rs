@@ -2,8 +2,8 @@
 
 use chinthe_config::{is_name, parse_network};
 use chinthe_core::{
-    MAX_OVERRIDE_DURATION, MAX_OVERRIDE_TEXT, Override, OverrideHistory, OverrideTarget,
-    OverrideValue,
+    MAX_OVERRIDE_DURATION, MAX_OVERRIDE_TEXT, MAX_OWNER_LABEL, Override, OverrideHistory,
+    OverrideTarget, OverrideValue,
 };
 
 /// The end of the year 9999, in milliseconds since the epoch. No override could replace a later one.
@@ -34,6 +34,9 @@ pub fn is_valid_override(target: &OverrideTarget, entry: &Override) -> bool {
         } => is_name(service) && is_name(backend) && suits_backend,
     };
     suits
+        && (entry.owner.as_ref()).is_none_or(|owner| {
+            entry.value.kind().has_owner() && owner.label.len() <= MAX_OWNER_LABEL
+        })
         && entry.stamp.milliseconds < LATEST_STAMP
         && entry
             .close_after

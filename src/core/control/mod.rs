@@ -34,8 +34,8 @@ use crate::connection_probes::ConnectionProbes;
 use crate::limits::ConnectionLimits;
 use crate::local::{NodeInput, NodeObservation, NodeState};
 use crate::model::{
-    Advertisement, BackendShares, Message, OverrideStamp, Overrides, Settings, StoredOverrides,
-    Time, VipState,
+    Advertisement, BackendShares, CommandRefusal, Message, OverrideCommand, OverrideStamp,
+    Overrides, Settings, StoredOverrides, TargetedOverride, Time, VipState,
 };
 use crate::output::{Effects, Output};
 use crate::overrides::OverrideSchedule;
@@ -376,6 +376,17 @@ impl Core {
             limits: self.limits.observe(&node.services),
             overrides: self.overrides.observe(node, vips),
         }
+    }
+
+    /// Judges an operator's command. Returns the entries that the caller has to record as
+    /// [`Input::Command`], in their order. `wall_clock` is in milliseconds since the Unix epoch.
+    pub fn plan_command(
+        &self,
+        command: &OverrideCommand,
+        now: Time,
+        wall_clock: u64,
+    ) -> Result<Vec<TargetedOverride>, CommandRefusal> {
+        command.plan(self.overrides(), self.settings(), now, wall_clock)
     }
 
     /// Which node holds each VIP.

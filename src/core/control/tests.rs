@@ -1,6 +1,7 @@
 //! Reloads and new daemons, on a node without peers.
 
 mod client_orders;
+mod commands;
 mod draining;
 mod limits;
 mod notify;

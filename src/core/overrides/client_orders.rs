@@ -47,10 +47,13 @@ impl ClosingTimes {
         next_steps.min()
     }
 
-    /// The steps that have begun for the override that decides about `target`, if there is one.
+    /// The most steps that have begun for an override of `target`, if there are any.
     fn steps_of(&self, target: &OverrideTarget, overrides: &Overrides, now: Time) -> Option<u8> {
-        let (_, entry) = overrides.deciding(target, OverrideKind::State)?;
-        Some(steps_since(self.begin_of(entry.stamp)?, now)).filter(|steps| *steps > 0)
+        let applying = overrides.applying(target, OverrideKind::State, now);
+        let begins = applying
+            .iter()
+            .filter_map(|(_, entry)| self.begin_of(entry.stamp));
+        Some(steps_since(begins.min()?, now)).filter(|steps| *steps > 0)
     }
 }
 
@@ -94,7 +97,8 @@ fn blocks(overrides: &Overrides, services: &ServicesByName<'_>, now: Time) -> Ve
                 None => None,
             },
             exceptions: overrides
-                .services_excepted_from(target)
+                .services_excepted_from(target, entry)
+                .into_iter()
                 .filter_map(id_of)
                 .collect(),
             stamp: entry.stamp,

@@ -86,8 +86,9 @@ impl OverrideSchedule {
     ) -> bool {
         effects.wake_all_vips();
         let stamp = entry.stamp;
-        let known = node.overrides.deciding(&target, entry.value.kind());
-        let is_new = !entry.is_tombstone() && known.is_none_or(|(_, known)| known.stamp != stamp);
+        let is_known = (node.overrides.entries_of(&target, entry.value.kind()))
+            .any(|(_, known)| known.stamp == stamp);
+        let is_new = !entry.is_tombstone() && !is_known;
         let has_changed = node.overrides.insert_if_newer(target, entry);
         if has_changed {
             self.make_due();
@@ -227,6 +228,7 @@ impl OverrideSchedule {
                 effects.push(Output::OverrideExpired {
                     target: target.clone(),
                     value: entry.value,
+                    owner: entry.owner.clone(),
                 });
                 effects.push(Output::OverridesChanged { command: None });
             }

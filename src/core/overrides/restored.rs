@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::local::NodeState;
-use crate::model::{AdminState, OverrideKind, OverrideStamp, OverrideTarget, Time};
+use crate::model::{AdminState, OverrideStamp, Time};
 
 /// What is still uncertain about the overrides from a node's disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,7 +16,7 @@ pub struct RestoredOverrides {
     /// When they were stored, in milliseconds since the Unix epoch. `None` if none was in force, and
     /// once the node has met another one.
     pub stored_unix_ms: Option<u64>,
-    /// The drain of this node, while it is suspended.
+    /// The latest drain of this node, while its drains are suspended.
     pub own_drain: Option<OverrideStamp>,
 }
 
@@ -32,7 +32,7 @@ impl RestoredOverrides {
     }
 
     /// Ends the suspension when the node has met the others, unless those are all drained or
-    /// witnesses, and one is still missing. It also ends with the drain.
+    /// witnesses, and one is still missing. It also ends with the last drain, and with a new one.
     pub(super) fn update(&mut self, node: &NodeState, now: Time) {
         if self.own_drain.is_none() {
             return;
@@ -42,18 +42,12 @@ impl RestoredOverrides {
                 && node.overrides.node_state(member.name(), now) == AdminState::Ready
         });
         let has_met = self.stored_unix_ms.is_none();
-        if has_met && (has_successor || node.do_all_peers_run(now))
-            || self.own_drain != own_drain(node, now)
-        {
-            self.own_drain = None;
-        }
+        let is_over = has_met && (has_successor || node.do_all_peers_run(now));
+        self.own_drain =
+            own_drain(node, now).filter(|one| !is_over && Some(*one) <= self.own_drain);
     }
 }
 
 fn own_drain(node: &NodeState, now: Time) -> Option<OverrideStamp> {
-    let target = OverrideTarget::Node {
-        node: node.settings.name.clone(),
-    };
-    let (_, entry) = node.overrides.deciding(&target, OverrideKind::State)?;
-    entry.is_in_force(now).then_some(entry.stamp)
+    (node.overrides).latest_drain_of_node(&node.settings.name, now)
 }

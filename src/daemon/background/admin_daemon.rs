@@ -17,7 +17,7 @@ use chinthe_core::OverrideTarget;
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_report::admin::{
-    AdoptRequest, AdoptResult, Daemon, EventLog, Listed, OverrideList, OverrideRequest,
+    AdoptRequest, AdoptResult, Daemon, EventLog, Listed, Operator, OverrideList, OverrideRequest,
     OverrideResult, OverrideSetting, ReloadResult, ReloadScope, RequestCounts,
 };
 use chinthe_report::observe::{list_overrides, member_statuses};
@@ -151,7 +151,7 @@ impl Daemon for AdminDaemon {
     fn set_override(
         &self,
         request: OverrideRequest,
-        operator: String,
+        operator: Operator,
     ) -> oneshot::Receiver<OverrideResult> {
         let span = tracing::Span::current();
         let block = match (&request.target, &request.settings[..]) {

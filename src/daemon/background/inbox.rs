@@ -19,7 +19,7 @@ use chinthe_core::{BackendId, VipId};
 use chinthe_health::HealthReport;
 use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
-use chinthe_report::admin::{AdoptRequest, AdoptResult, OverrideRequest, OverrideResult};
+use chinthe_report::admin::{AdoptRequest, AdoptResult, Operator, OverrideRequest, OverrideResult};
 
 /// How many notifications fit into the inbox of the control loop, which handles this many within a
 /// few milliseconds. Further ones are dropped, unless they have a [`NotificationSubject`]: the
@@ -49,7 +49,7 @@ pub(crate) enum DriverNotification {
     /// the move of a VIP.
     SetOverride {
         request: OverrideRequest,
-        operator: String,
+        operator: Operator,
         /// The channel for the reply. If the inbox is full, the channel is dropped, from which the
         /// client learns that nothing has changed.
         answer: oneshot::Sender<OverrideResult>,
@@ -320,6 +320,7 @@ mod tests {
         let send_request = || {
             let target = chinthe_core::OverrideTarget::Node { node: "ha1".into() };
             let request = OverrideRequest {
+                owner: None,
                 close_after: None,
                 reason: None,
                 force: false,
@@ -329,7 +330,13 @@ mod tests {
             };
             let (answer, answered) = oneshot::channel();
             let span = tracing::Span::none();
-            let operator = "unknown user over the socket".to_owned();
+            let operator = Operator {
+                description: String::new(),
+                owner: chinthe_core::Owner {
+                    caller: chinthe_core::Caller::Socket,
+                    label: String::new(),
+                },
+            };
             sender.send(DriverNotification::SetOverride {
                 request,
                 operator,

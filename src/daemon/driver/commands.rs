@@ -2,26 +2,26 @@
 
 use tokio::sync::oneshot;
 
-use super::{Driver, client_orders, overrides};
+use super::{Driver, client_orders, overrides, refusals};
 use crate::roster;
 use chinthe_config::{ErrorReport, Failure, duration_text};
-use chinthe_core::{Input, NodeInput, OverrideStamp, OverrideTarget};
+use chinthe_core::{Input, NodeInput, OverrideCommand, OverrideStamp, OverrideTarget};
 use chinthe_privileged::clock;
 use chinthe_report::admin::{
-    OverrideRefused, OverrideReply, OverrideRequest, OverrideResult, OverrideSetting, network_text,
-    target_text,
+    Operator, OverrideEntry, OverrideRefused, OverrideReply, OverrideRequest, OverrideResult,
+    OverrideSetting, network_text, target_text,
 };
-use chinthe_report::observe::overrides_of_target;
-use chinthe_report::status::list;
+use chinthe_report::exchange::wall_clock_unix_ms;
+use chinthe_report::observe::{override_entry, overrides_of_target};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::member_id;
 
 impl Driver {
-    /// Carries out the request of the operator `by`, whose trace is `span`.
+    /// Carries out the request of an `operator`, whose trace is `span`.
     pub(super) fn answer_override(
         &mut self,
         request: &OverrideRequest,
-        by: &str,
+        operator: &Operator,
         answer: oneshot::Sender<OverrideResult>,
         span: &tracing::Span,
     ) {
@@ -30,23 +30,20 @@ impl Driver {
             return;
         }
         let _span = tracing::info_span!(parent: span, "driver.said").entered();
-        match self.set_override(request, by) {
-            Ok((target, stamp, warning)) => {
+        match self.set_override(request, operator) {
+            Ok((command, stamp, warning)) => {
                 self.network.view.record_command(stamp);
                 self.apply_operator_request();
                 let now = clock::now();
                 let revision = self.storage.store(self.core.overrides(), now);
-                let overrides = overrides_of_target(
-                    self.core.overrides(),
-                    self.core.roster(),
-                    &self.node.identity,
-                    &target,
-                    now,
-                );
+                let overrides =
+                    overrides_of_target(&self.core, &self.node.identity, &command.target, now);
+                let remaining = refusals::warn_of_remaining(&command, &overrides.entries);
                 let reply = OverrideReply {
                     overrides,
+                    owner: request.has_owner().then(|| command.owner.to_string()),
                     ended: None,
-                    warnings: Vec::from_iter(warning),
+                    warnings: remaining.into_iter().chain(warning).collect(),
                 };
                 self.commands.add(reply, stamp, revision, answer, now);
             }
@@ -55,39 +52,33 @@ impl Driver {
         }
     }
 
-    /// Validates and sets an operator's override, such as a drain or the move of a VIP. Returns its
-    /// target, the stamp of its last setting, and a warning.
+    /// Validates and sets an operator's override, such as a drain or the move of a VIP. Returns the
+    /// command, the stamp of its last entry, and a warning.
     fn set_override(
         &mut self,
         request: &OverrideRequest,
-        by: &str,
-    ) -> Result<(OverrideTarget, OverrideStamp, Option<Failure>), OverrideRefused> {
-        let target = overrides::resolve_override_target(&self.core, &self.node, request)?;
-        let now = clock::now();
-        let warning =
-            client_orders::check_effect(&self.node.config, self.core.overrides(), request, now)?;
-        overrides::check_table_takes(&self.core, &self.node, &target, request, now)?;
-        overrides::check_drain_keeps_vips_served(&self.core, &self.node, request, now)?;
-        overrides::check_vip_move_can_succeed(&self.core, &self.node, &target, request, now)?;
+        operator: &Operator,
+    ) -> Result<(OverrideCommand, OverrideStamp, Option<Failure>), OverrideRefused> {
+        let (core, node, now) = (&self.core, &self.node, clock::now());
+        let target = overrides::resolve_override_target(core, node, request)?;
+        let command = overrides::new_command(target, request, operator);
+        let warning = client_orders::check_effect(&node.config, core.overrides(), request, now)?;
+        let entries = (core.plan_command(&command, now, wall_clock_unix_ms()))
+            .map_err(|refusal| refusals::describe_refusal(&refusal, &command, core, node))?;
+        overrides::check_drain_keeps_vips_served(core, node, request, now)?;
+        overrides::check_vip_move_can_succeed(core, node, &command.target, request, now)?;
         let mut last = None;
-        for setting in &request.settings {
-            let entry = overrides::new_override(&self.core, &self.node, setting, request, by, now);
+        for (target, entry) in entries {
             let stamp = *last.insert(entry.stamp);
-            let command = Input::Command {
-                target: target.clone(),
-                entry,
-            };
-            self.record_input_in_core(command, now);
+            let shown = override_entry((&target, &entry), self.core.roster(), &self.node.identity);
+            self.record_input_in_core(Input::Command { target, entry }, now);
             if !self.core.overrides().history().has_seen(stamp) {
-                return Err(overrides::too_many(&target));
+                return Err(refusals::too_many(&command.target));
             }
-            log_override(&target, setting, request, by);
+            log_override(&shown, &command);
         }
-        Ok((
-            target,
-            last.expect("a valid request has a setting"),
-            warning,
-        ))
+        let last = last.expect("a valid request has a setting");
+        Ok((command, last, warning))
     }
 
     /// Replies to each command whose override has reached the disk and the other nodes.
@@ -136,33 +127,33 @@ impl Driver {
     }
 }
 
-fn log_override(
-    target: &OverrideTarget,
-    setting: &OverrideSetting,
-    request: &OverrideRequest,
-    by: &str,
-) {
-    let duration = &(request.duration).map_or_else(|| "until changed".into(), duration_text);
-    let reason = request.reason.as_deref();
-    let OverrideTarget::Client { network, service } = target else {
-        let close_after = list(", close after ", request.close_after.map(duration_text), "");
+fn log_override(entry: &OverrideEntry, command: &OverrideCommand) {
+    let duration = &(command.duration).map_or_else(|| "until changed".into(), duration_text);
+    let (by, reason, owner) = (
+        &*command.author,
+        entry.reason.as_deref(),
+        entry.owner.as_deref(),
+    );
+    let OverrideTarget::Client { network, service } = &entry.target else {
         return Event::OverrideSet {
-            target: &target_text(target),
-            value: &format!("{setting}{close_after}"),
+            target: &target_text(&entry.target),
+            value: &entry.setting_text(),
             duration,
             by,
             reason,
+            owner,
         }
         .emit();
     };
     let (client, service) = (&network_text(network), service.as_deref());
-    if *setting == OverrideSetting::Blocked(true) {
+    if entry.setting == OverrideSetting::Blocked(true) {
         Event::ClientBlocked {
             client,
             service,
             duration,
             by,
             reason,
+            owner,
         }
         .emit();
     } else {
@@ -171,6 +162,7 @@ fn log_override(
             service,
             by: Some(by),
             reason,
+            owner,
         }
         .emit();
     }

@@ -30,6 +30,7 @@ pub(crate) mod network;
 mod outputs;
 mod overrides;
 mod own_address;
+mod refusals;
 mod reload;
 mod sockets;
 pub(crate) mod upgrade;

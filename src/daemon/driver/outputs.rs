@@ -123,6 +123,10 @@ pub(super) fn carry_out(driver: &mut Driver, output: Output) {
                 report.measure_override_propagation(stamp, core.node());
             }
         }
-        Output::OverrideExpired { target, value } => log_expiry(&target, value),
+        Output::OverrideExpired {
+            target,
+            value,
+            owner,
+        } => log_expiry(&target, value, owner.as_ref()),
     }
 }

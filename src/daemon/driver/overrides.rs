@@ -7,10 +7,9 @@ use crate::setup::Node;
 use crate::setup::errors::find_name;
 use chinthe_config::Vip;
 use chinthe_core::{
-    AdminState, Core, MemberId, MoveRefusal, Override, OverrideTarget, OverrideValue, Time,
+    AdminState, Core, MemberId, MoveRefusal, OverrideCommand, OverrideTarget, OverrideValue, Time,
 };
-use chinthe_report::admin::{OverrideRefused, OverrideRequest, OverrideSetting, target_text};
-use chinthe_report::observe::override_entry;
+use chinthe_report::admin::{Operator, OverrideRefused, OverrideRequest, OverrideSetting};
 use chinthe_report::status::{describe_faults, describe_shortage, list};
 use chinthe_wire::{member_id, vip_id};
 
@@ -47,52 +46,26 @@ pub(super) fn resolve_override_target(
     })
 }
 
-/// Refuses a request if too many overrides would apply, or if its end would also end an override
-/// that has none. `target` is the result of [`resolve_override_target`].
-pub(super) fn check_table_takes(
-    core: &Core,
-    node: &Node,
-    target: &OverrideTarget,
+/// The request of an `operator` in the terms of the core. `target` is the result of
+/// [`resolve_override_target`].
+pub(super) fn new_command(
+    target: OverrideTarget,
     request: &OverrideRequest,
-    now: Time,
-) -> Result<(), OverrideRefused> {
-    let values: Vec<_> = request.settings.iter().map(OverrideValue::from).collect();
-    if !core.overrides().has_room_for(target, &values, now) {
-        return Err(too_many(target));
+    operator: &Operator,
+) -> OverrideCommand {
+    let mut owner = operator.owner.clone();
+    if let Some(label) = &request.owner {
+        owner.label.clone_from(label);
     }
-    let mut replaced = (values.iter())
-        .filter(|_| request.duration.is_some() && !request.force)
-        .filter_map(|value| {
-            core.overrides()
-                .open_ended_replaced_by(target, value.kind())
-        });
-    let Some(existing) = replaced.next() else {
-        return Ok(());
-    };
-    let existing = override_entry(existing, core.roster(), &node.identity);
-    Err(OverrideRefused::Harmful {
-        reason: format!(
-            "`{}` has {} without an end, which would end together with the timed override. It was set at {:.0} by {} on `{}`{}",
-            target_text(&existing.target),
-            if target.is_client() {
-                "a block".into()
-            } else {
-                existing.setting.to_string()
-            },
-            existing.since,
-            existing.author.as_deref().unwrap_or("an operator"),
-            existing.by,
-            list(": ", existing.reason, ""),
-        ),
-        may_pass: false,
-    })
-}
-
-pub(super) const fn too_many(target: &OverrideTarget) -> OverrideRefused {
-    if target.is_client() {
-        OverrideRefused::TooManyBlocks
-    } else {
-        OverrideRefused::TooMany
+    OverrideCommand {
+        target,
+        values: request.settings.iter().map(OverrideValue::from).collect(),
+        owner,
+        duration: request.duration,
+        close_after: request.close_after,
+        force: request.force,
+        author: operator.description.clone(),
+        reason: request.reason.clone().unwrap_or_default(),
     }
 }
 
@@ -235,30 +208,6 @@ fn has_recently_undrained_node(core: &Core, is_relevant: impl Fn(&str) -> bool) 
     })
 }
 
-/// Builds the override for one `setting` of the request of the operator `by`. Its timestamp is later
-/// than those of all overrides in the core.
-pub(super) fn new_override(
-    core: &Core,
-    node: &Node,
-    setting: &OverrideSetting,
-    request: &OverrideRequest,
-    by: &str,
-    now: Time,
-) -> Override {
-    let wall_clock = wall_clock_unix_ms();
-    let duration = request.duration;
-    let stamp = (core.overrides()).next_stamp(wall_clock, member_id(&node.identity.name));
-    Override {
-        expires_unix_ms: duration
-            .map(|duration| wall_clock.saturating_add(duration.as_millis() as u64)),
-        expires_at: duration.map(|duration| now + duration),
-        author: by.to_owned(),
-        reason: request.reason.clone().unwrap_or_default(),
-        close_after: (request.close_after).filter(|_| matches!(setting, OverrideSetting::State(_))),
-        ..Override::new(setting.into(), stamp)
-    }
-}
-
 /// Refuses an override whose service, backend, VIP or node doesn't exist. Otherwise a typing error
 /// would be accepted and have no effect.
 fn check_target_exists(
@@ -377,7 +326,7 @@ fn check_name_is_known<'n>(
 mod tests {
     use super::*;
     use crate::setup::example;
-    use chinthe_core::AdminState;
+    use chinthe_core::{Caller, Owner};
     use chinthe_report::admin::OverrideList;
 
     fn drain(target: OverrideTarget) -> Result<OverrideList, String> {
@@ -391,6 +340,7 @@ mod tests {
         let request = OverrideRequest {
             close_after: None,
             force: false,
+            owner: None,
             target,
             settings,
             duration: None,
@@ -398,15 +348,17 @@ mod tests {
         };
         let target = resolve_override_target(&core, &node, &request)
             .map_err(|refusal| refusal.to_string())?;
-        let entry = new_override(
-            &core,
-            &node,
-            &request.settings[0],
-            &request,
-            "alice",
-            Time::ZERO,
-        );
-        core.handle(chinthe_core::Input::Command { target, entry }, Time::ZERO);
+        let operator = Operator {
+            description: "alice".into(),
+            owner: Owner {
+                caller: Caller::Socket,
+                label: String::new(),
+            },
+        };
+        let command = new_command(target, &request, &operator);
+        for (target, entry) in core.plan_command(&command, Time::ZERO, 1).unwrap() {
+            core.handle(chinthe_core::Input::Command { target, entry }, Time::ZERO);
+        }
         Ok(chinthe_report::observe::list_overrides(
             core.overrides(),
             core.roster(),

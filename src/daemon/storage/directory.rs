@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
+use serde::Deserialize;
 
 const DEFAULT_PATH: &str = "/var/lib/chinthe";
 /// No file that a node writes is larger.
@@ -70,6 +71,19 @@ impl StateDirectory {
         Ok(Some(content))
     }
 
+    /// Fails if the file has a later format than `own`. A write would destroy what a later version has
+    /// stored there.
+    pub(super) fn check_may_replace(&self, name: &str, own: u32) -> io::Result<()> {
+        let content = self.read(name).ok().flatten().unwrap_or_default();
+        match format_of(&content) {
+            Ok(found) if found > own => Err(io::Error::other(format!(
+                "a later version of chinthe has written {}.{name} in format {found}, and this one has format {own}; upgrade the node, or move the file away",
+                self.prefix
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Renames a damaged file, so that no write replaces it. Returns where it is now.
     pub(super) fn set_aside(&self, name: &str) -> PathBuf {
         let (file, aside) = (self.file(name), self.file(&format!("{name}.damaged")));
@@ -115,11 +129,12 @@ fn options() -> OpenOptions {
     options
 }
 
-/// The error for a file whose format has another version than `expected`.
-pub(super) fn check_format(found: u32, expected: u32) -> io::Result<()> {
-    if found == expected {
-        return Ok(());
+/// The number of a file's format, which is in its first JSON object.
+pub(super) fn format_of(content: &[u8]) -> io::Result<u32> {
+    #[derive(Deserialize)]
+    struct Header {
+        format: u32,
     }
-    let message = format!("its format is {found}, and this version of chinthe reads {expected}");
-    Err(io::Error::other(message))
+    let mut json = serde_json::Deserializer::from_slice(content);
+    Ok(Header::deserialize(&mut json)?.format)
 }

@@ -5,22 +5,15 @@
 
 use std::io;
 
-use serde::Deserialize;
-
-use super::directory::{StateDirectory, check_format};
+use super::directory::{StateDirectory, format_of};
 use chinthe_report::admin::{EventLog, LogPosition};
 use chinthe_report::telemetry::Record;
 
 pub(super) const FILE: &str = "events.jsonl";
 /// Later versions of chinthe have to read this format (`tests/versions`).
-const FORMAT: u32 = 1;
+pub(super) const FORMAT: u32 = 1;
 /// The file is replaced when this many bytes have been appended.
 const MAX_APPENDED: usize = 1 << 20;
-
-#[derive(Deserialize)]
-struct Header {
-    format: u32,
-}
 
 /// Adds the stored events to `events`. Those of a damaged file count, too, as far as they are whole.
 pub(super) fn read(directory: &StateDirectory, events: &mut Vec<Record>) -> io::Result<()> {
@@ -28,8 +21,9 @@ pub(super) fn read(directory: &StateDirectory, events: &mut Vec<Record>) -> io::
         return Ok(());
     };
     let mut lines = content.split_inclusive(|byte| *byte == b'\n');
-    let header: Header = serde_json::from_slice(lines.next().unwrap_or_default())?;
-    check_format(header.format, FORMAT)?;
+    if format_of(lines.next().unwrap_or_default())? > FORMAT {
+        return Ok(());
+    }
     let mut result = Ok(());
     // A power cut can leave a last line without its end.
     for (line, number) in lines.filter(|line| line.ends_with(b"\n")).zip(2..) {

@@ -2,15 +2,15 @@
 
 use std::io;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use super::directory::{StateDirectory, check_format};
+use super::directory::{StateDirectory, format_of};
 use chinthe_cluster::{is_valid_history, is_valid_override};
 use chinthe_core::StoredOverrides;
 
 pub(super) const FILE: &str = "overrides.json";
-/// Later versions of chinthe have to read this format (`tests/versions`).
-const FORMAT: u32 = 1;
+/// Later versions of chinthe have to read this format (`tests/versions`). Format 1 is the same without owners.
+pub(super) const FORMAT: u32 = 2;
 
 #[derive(Serialize)]
 struct Document<'a> {
@@ -19,16 +19,14 @@ struct Document<'a> {
     content: &'a StoredOverrides,
 }
 
-#[derive(Deserialize)]
-struct Header {
-    format: u32,
-}
-
+/// `None` without a file, and for one of a later format.
 pub(super) fn read(directory: &StateDirectory) -> io::Result<Option<StoredOverrides>> {
     let Some(json) = directory.read(FILE)? else {
         return Ok(None);
     };
-    check_format(serde_json::from_slice::<Header>(&json)?.format, FORMAT)?;
+    if format_of(&json)? > FORMAT {
+        return Ok(None);
+    }
     let stored: StoredOverrides = serde_json::from_slice(&json)?;
     let mut copies = stored.overrides.iter();
     if is_valid_history(&stored.history)

@@ -11,14 +11,18 @@ use super::events::EventFile;
 use super::*;
 use chinthe_core::{AdminState, MemberId};
 
-const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/versions/state-1");
+const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/versions");
 
 fn directory_at(path: &Path) -> StateDirectory {
     StateDirectory::new(path.into(), "ha1", "myweb")
 }
 
+fn examples_of(format: u32) -> StateDirectory {
+    directory_at(&Path::new(EXAMPLES).join(format!("state-{format}")))
+}
+
 fn example(name: &str) -> Vec<u8> {
-    fs::read(directory_at(EXAMPLE.as_ref()).file(name)).unwrap()
+    fs::read(examples_of(overrides::FORMAT).file(name)).unwrap()
 }
 
 /// A directory with a copy of the stored example.
@@ -46,8 +50,16 @@ fn log_of(records: Vec<Record>) -> EventLog {
 }
 
 #[test]
-fn the_stored_example_of_format_1_is_read_whole_and_written_again_as_it_is() {
+fn the_stored_example_of_each_format_is_read_whole_and_written_again_without_a_loss() {
+    (1..=overrides::FORMAT).for_each(read_and_write_example);
+}
+
+fn read_and_write_example(format: u32) {
     let (_temporary, directory) = with_example();
+    let example = |name| fs::read(examples_of(format).file(name)).unwrap();
+    for name in [overrides::FILE, events::FILE] {
+        directory.replace(name, &example(name)).unwrap();
+    }
     let state = StoredState::read(&directory);
     assert_eq!(state.damaged, []);
     let stored = state.overrides.unwrap();
@@ -57,6 +69,10 @@ fn the_stored_example_of_format_1_is_read_whole_and_written_again_as_it_is() {
         table.insert_if_newer(target, entry);
     }
     let now = Time::ZERO;
+    assert_eq!(
+        table.iter().any(|(_, entry)| entry.owner.is_some()),
+        format > 1
+    );
     assert_eq!(
         table.backend_state_and_weight("myweb", "web1", now).0,
         AdminState::Maint
@@ -74,7 +90,7 @@ fn the_stored_example_of_format_1_is_read_whole_and_written_again_as_it_is() {
         let text = |bytes| String::from_utf8(bytes).unwrap();
         assert_eq!(
             text(fs::read(directory.file(name)).unwrap()),
-            text(example(name))
+            text(example(name)).replace(r#"{"format":1,"#, r#"{"format":2,"#)
         );
         let mode = directory
             .file(name)
@@ -92,10 +108,6 @@ fn a_damaged_file_of_overrides_is_set_aside_and_reported() {
     for (content, cause) in [
         (String::new(), "EOF"),
         (whole[..200].to_owned(), "EOF"),
-        (
-            whole.replace(r#""format":1"#, r#""format":2"#),
-            "its format is 2",
-        ),
         (
             whole.replace(r#""Weight":5"#, r#""Weight":555"#),
             "no command can set",
@@ -120,6 +132,36 @@ fn a_damaged_file_of_overrides_is_set_aside_and_reported() {
         );
         assert_eq!(fs::read_to_string(file).unwrap(), content);
         assert_eq!((state.overrides, state.events.len()), (None, 2));
+    }
+}
+
+#[test]
+fn a_file_of_a_later_format_stays_untouched_and_is_a_problem_until_it_is_gone() {
+    let later = b"{\"format\":3,\"unknown\":[]}\n";
+    for name in [overrides::FILE, events::FILE] {
+        let (_temporary, directory) = with_example();
+        directory.replace(name, later).unwrap();
+        assert_eq!(StoredState::read(&directory).damaged, []);
+        let (wake, woken) = mpsc::channel();
+        let wake = move || _ = wake.send(());
+        let (mut storage, last_write) =
+            Storage::start(directory.clone(), EventLog::default(), Vec::new(), wake).unwrap();
+        storage.begin();
+        storage.mark_overrides_outdated();
+        let revision = storage.store(&Overrides::default(), Time::ZERO);
+        woken.recv().unwrap();
+        let problems: Vec<_> = storage.problems(Time::ZERO).collect();
+        assert!(
+            matches!(&problems[..], [Problem::StateNotStored { error: Some(error), .. }] if error.contains("format 3")),
+            "{problems:?}"
+        );
+        assert_eq!(fs::read(directory.file(name)).unwrap(), later);
+
+        fs::remove_file(directory.file(name)).unwrap();
+        while storage.durability(revision) != Durability::Stored {
+            woken.recv_timeout(Duration::from_secs(30)).unwrap();
+        }
+        last_write.finish();
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::directory::StateDirectory;
-use super::events::EventFile;
+use super::events::{self, EventFile};
 use super::overrides;
 use chinthe_core::{StoredOverrides, Time};
 use chinthe_privileged::clock;
@@ -118,7 +118,10 @@ impl Writer {
 
     fn lock(&mut self) -> io::Result<()> {
         if self.lock.is_none() {
-            self.lock = Some(self.directory.lock()?);
+            let lock = self.directory.lock()?;
+            (self.directory).check_may_replace(overrides::FILE, overrides::FORMAT)?;
+            (self.directory).check_may_replace(events::FILE, events::FORMAT)?;
+            self.lock = Some(lock);
         }
         Ok(())
     }

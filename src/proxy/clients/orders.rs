@@ -88,12 +88,12 @@ impl OrderTable {
         (own_step < *steps.into_iter().max()??).then_some(CloseReason::Drained)
     }
 
-    /// How many connections the block of this network and service has ended.
+    /// How many connections the latest block of this network and service has ended.
     pub(crate) fn count_ended(&self, network: IpNet, service: Option<ServiceId>) -> u64 {
-        let mut blocks = self.orders.blocks.iter();
-        let position =
-            blocks.position(|block| (block.network, block.service) == (network, service));
-        position.map_or(0, |position| self.ended[position].load(Relaxed))
+        let blocks = self.orders.blocks.iter().zip(&self.ended);
+        let own = blocks.filter(|(block, _)| (block.network, block.service) == (network, service));
+        let latest = own.max_by_key(|(block, _)| block.stamp);
+        latest.map_or(0, |(_, ended)| ended.load(Relaxed))
     }
 }
 

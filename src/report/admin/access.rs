@@ -11,7 +11,9 @@ use hyper::header::{self, HeaderValue};
 use hyper::{Request, StatusCode};
 
 use super::http::{Reply, parameter, problem, with_header};
-use chinthe_config::{Access, Failure, Text, is_control};
+use super::overrides::parse_owner;
+use chinthe_config::{Access, Failure, Text};
+use chinthe_core::{Caller, Owner};
 
 /// The shortest admin token, in bytes. A shorter one could be guessed over the network.
 const MIN_TOKEN: usize = 16;
@@ -75,8 +77,15 @@ pub fn read_token(path: &Path, file: io::Result<File>) -> Result<String, Failure
 
 /// The header in which a command sends the name of the user behind `sudo`, encoded as in a query.
 pub(super) const USER_HEADER: &str = "chinthe-user";
-/// The longest such name, in bytes.
-const MAX_USER: usize = 64;
+
+/// A client that has an operator's rights.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Operator {
+    /// For the log, such as `alice (user 0 over the socket)`.
+    pub description: String,
+    /// The owner of its overrides, unless a request has another label.
+    pub owner: Owner,
+}
 
 /// How a client is connected.
 #[derive(Debug, Clone, Copy)]
@@ -109,33 +118,41 @@ impl Rights {
     }
 }
 
-/// Checks whether the client has an operator's rights. Returns a description of the operator for
-/// the log, or the reply that refuses the request.
+/// Checks whether the client has an operator's rights. The error is the reply that refuses
+/// the request.
 pub(super) fn authorize<B>(
     request: &Request<B>,
     transport: Transport,
     token: Option<&Token>,
-) -> Result<String, Box<Reply>> {
-    let proven = check_rights(request, transport, token)?;
+) -> Result<Operator, Box<Reply>> {
+    let (caller, proven) = check_rights(request, transport, token)?;
     // The name is only the client's claim, so the description also has what the node has verified.
     let claimed = request
         .headers()
         .get(USER_HEADER)
         .and_then(|name| name.to_str().ok());
     let name = claimed.and_then(|name| parameter(&format!("name={name}"), "name"));
-    Ok(match name {
-        Some(name) if (1..=MAX_USER).contains(&name.len()) && !name.contains(is_control) => {
-            format!("{name} ({proven})")
-        }
-        _ => proven,
+    let name = name.and_then(|name| parse_owner(&name).ok());
+    let description = match &name {
+        Some(name) => format!("{name} ({proven})"),
+        None => proven,
+    };
+    // The users of another machine say nothing about which program has the token.
+    let label = name
+        .filter(|_| caller == Caller::Socket)
+        .unwrap_or_default();
+    Ok(Operator {
+        description,
+        owner: Owner { caller, label },
     })
 }
 
+/// Returns the verified caller, and its description.
 fn check_rights<B>(
     request: &Request<B>,
     transport: Transport,
     token: Option<&Token>,
-) -> Result<String, Box<Reply>> {
+) -> Result<(Caller, String), Box<Reply>> {
     let forbidden = |detail| Box::new(problem(StatusCode::FORBIDDEN, detail));
     // Refuse requests that a foreign web page makes through a browser (CSRF). Browsers send the
     // page's origin; other programs don't.
@@ -148,8 +165,12 @@ fn check_rights<B>(
     let from = match transport {
         // A proxy can lead a browser to the socket, so a web page needs the token there, too.
         Transport::Socket(_) if page.is_some() => "a web page over the socket".to_owned(),
-        Transport::Socket(Some(uid)) => return Ok(format!("user {uid} over the socket")),
-        Transport::Socket(None) => return Ok("unknown user over the socket".to_owned()),
+        Transport::Socket(Some(uid)) => {
+            return Ok((Caller::Socket, format!("user {uid} over the socket")));
+        }
+        Transport::Socket(None) => {
+            return Ok((Caller::Socket, "unknown user over the socket".to_owned()));
+        }
         Transport::Tcp(from) | Transport::Tls(from) => from.ip().to_string(),
     };
     let disabled = "this request is disabled over TCP: set `admin.token_file` on this node and reload it, or use the Unix socket \
@@ -161,7 +182,7 @@ fn check_rights<B>(
         )));
     };
     if bearer(presented.as_bytes()).is_some_and(|presented| token.matches(presented)) {
-        Ok(format!("token from {from}"))
+        Ok((Caller::Token, format!("token from {from}")))
     } else {
         tracing::debug!(%from, "a request had a wrong token");
         Err(Box::new(unauthorized("the token is wrong")))

@@ -190,7 +190,7 @@ impl From<ClientError> for ErrorReport {
                     "run this command on the node itself: no token is needed there"
                 }
                 StatusCode::CONFLICT => {
-                    "nothing has changed; `--force` overrides the refusal of a drain, a block or a timed override. For a move or the drain of a node, `chinthe explain VIP` compares the nodes"
+                    "nothing has changed; `--force` overrides the refusal, except that of a move. For a move or the drain of a node, `chinthe explain VIP` compares the nodes"
                 }
                 StatusCode::GATEWAY_TIMEOUT => {
                     "a node gets overrides at port 7780/udp; `chinthe status` shows what is wrong with it. Repeat the command before you rely on it"

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
-use super::access::Token;
+use super::access::{Operator, Token};
 use super::events::EventLog;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideReply, OverrideRequest};
@@ -61,7 +61,7 @@ pub trait Daemon {
     fn set_override(
         &self,
         request: OverrideRequest,
-        operator: String,
+        operator: Operator,
     ) -> oneshot::Receiver<OverrideResult>;
     /// Reads the configuration file again, on the nodes of `scope`.
     fn reload(&self, operator: String, scope: ReloadScope) -> oneshot::Receiver<ReloadResult>;
@@ -156,7 +156,7 @@ pub enum OverrideRefused {
     #[error("the override is set, but `{}` runs another version of chinthe, and gets it only when all nodes have one version", .0.join("`, `"))]
     OtherVersion(Vec<String>),
     /// The node may not be switched off or would not be the best holder of the VIP, a block has all
-    /// clients of a service, or a timed override would end one that has no end.
+    /// clients of a service, or the core refuses the command without `--force`.
     #[error("{reason}")]
     Harmful {
         /// What the command would harm, and why.

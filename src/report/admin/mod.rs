@@ -29,7 +29,7 @@ mod server;
 mod tls;
 
 pub use self::local_node::{DEFAULT_SOCKET, local_target};
-pub use access::{Token, read_token};
+pub use access::{Operator, Token, read_token};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
     AdminServer, ClientError, ServerAddress, adopt, fetch_baseline, fetch_clients,
@@ -45,8 +45,8 @@ pub use events::{EventList, EventLog, LogChanges, StoredEvent};
 pub use host_names::HostNames;
 pub use overrides::{
     OverrideEntry, OverrideList, OverrideReply, OverrideRequest, OverrideSetting, network_text,
-    parse_backend, parse_client, parse_close_after, parse_node, parse_override_duration,
-    parse_reason, parse_vip, target_text,
+    parse_backend, parse_blocked_network, parse_client, parse_close_after, parse_node,
+    parse_override_duration, parse_owner, parse_reason, parse_vip, target_text,
 };
 pub use server::{Listeners, NodeListener, serve};
 pub use tls::Certificate;

@@ -8,6 +8,7 @@ use hyper::{Request, StatusCode, header};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::access::Operator;
 use super::daemon::{
     AdoptRequest, Daemon, Listed, OverrideRefused, QUESTION_TIMEOUT, ReloadResult,
 };
@@ -44,7 +45,7 @@ pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(28);
 
 pub(super) async fn set_override(
     request: Request<Incoming>,
-    operator: String,
+    operator: Operator,
     daemon: &dyn Daemon,
 ) -> Reply {
     if !is_json(&request) {

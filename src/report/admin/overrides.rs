@@ -4,6 +4,7 @@
 //! something else than the operator meant. The list is read leniently: newer nodes may add fields.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -14,7 +15,8 @@ use chinthe_config::{
     Failure, IpNet, duration_text, is_control, is_name, parse_duration, parse_network,
 };
 use chinthe_core::{
-    AdminState, MAX_OVERRIDE_DURATION, MAX_OVERRIDE_TEXT, OverrideTarget, OverrideValue,
+    AdminState, MAX_OVERRIDE_DURATION, MAX_OVERRIDE_TEXT, MAX_OWNER_LABEL, OverrideTarget,
+    OverrideValue,
 };
 use chinthe_wire::member_id;
 
@@ -37,11 +39,12 @@ pub struct OverrideRequest {
     pub duration: Option<Duration>,
     /// For the drain or maintenance of a backend: the time after which its connections are closed.
     pub close_after: Option<Duration>,
-    /// Drain a node even if a VIP would not be served without it, block all clients of a service, and
-    /// replace an override without an end by a timed one.
+    /// Carry the request out although the node finds it harmful, and end the overrides of all owners.
     pub force: bool,
     /// Why the operator sets the override.
     pub reason: Option<String>,
+    /// The label of the owner, instead of the caller's default one.
+    pub owner: Option<String>,
 }
 
 /// One overridden setting. In JSON it is a field with the variant's name.
@@ -62,7 +65,7 @@ pub enum OverrideSetting {
 /// The overrides in force.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverrideList {
-    /// The overrides, at most one for each setting of a target.
+    /// The overrides, at most one for each owner and setting of a target.
     #[serde(rename = "overrides")]
     pub entries: Vec<OverrideEntry>,
 }
@@ -73,10 +76,13 @@ pub struct OverrideReply {
     /// The overrides of the same target after the change.
     #[serde(flatten)]
     pub overrides: OverrideList,
+    /// The owner that the node has taken the request from. `None` for a weight and a move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     /// For a block: how many connections it has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<u64>,
-    /// Where the override may be missing, although it applies.
+    /// Where the override may be missing, and which overrides of other owners remain.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Failure>,
 }
@@ -102,6 +108,9 @@ pub struct OverrideEntry {
     pub close_after: Option<String>,
     /// The node that received the request.
     pub by: String,
+    /// The owner of a drain, a maintenance or a block, such as `socket:alice` or `token:deploy`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     /// The operator, such as `alice (user 0 over the socket)`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub author: Option<String>,
@@ -111,6 +120,15 @@ pub struct OverrideEntry {
 }
 
 impl OverrideEntry {
+    /// Whether the entry takes a backend or node out, or blocks a client.
+    pub const fn keeps_out(&self) -> bool {
+        matches!(
+            self.setting,
+            OverrideSetting::State(AdminState::Drain | AdminState::Maint)
+                | OverrideSetting::Blocked(true)
+        )
+    }
+
     /// The setting, and when it closes connections.
     pub fn setting_text(&self) -> String {
         format!(
@@ -146,6 +164,8 @@ impl OverrideRequest {
             reason: (json.reason.as_deref().map(parse_reason).transpose())
                 .map_err(|error| format!("`reason`: {error}"))?
                 .filter(|reason| !reason.is_empty()),
+            owner: (json.owner.as_deref().map(parse_owner).transpose())
+                .map_err(|error| format!("`owner`: {error}"))?,
             settings: [state, weight, holder, blocked]
                 .into_iter()
                 .flatten()
@@ -156,6 +176,11 @@ impl OverrideRequest {
         Ok(request)
     }
 
+    /// Whether the request sets or ends a drain, a maintenance or a block.
+    pub fn has_owner(&self) -> bool {
+        (self.settings.iter()).any(|setting| OverrideValue::from(setting).kind().has_owner())
+    }
+
     fn validate(&self) -> Result<(), String> {
         let invalid = |why: &str| Err(why.to_owned());
         if self.settings.is_empty() {
@@ -164,6 +189,9 @@ impl OverrideRequest {
                 OverrideTarget::Client { .. } => invalid("a client needs `blocked`"),
                 _ => invalid("`state` or `weight` is missing"),
             };
+        }
+        if self.owner.is_some() && !self.has_owner() {
+            return invalid("a weight and a move have no `owner`");
         }
         for setting in &self.settings {
             match (setting, &self.target) {
@@ -220,6 +248,7 @@ impl OverrideRequest {
             duration: self.duration.map(duration_text),
             force: self.force,
             reason: self.reason.clone(),
+            owner: self.owner.clone(),
         };
         for setting in &self.settings {
             match setting {
@@ -245,10 +274,21 @@ pub fn parse_close_after(text: &str) -> Result<Duration, String> {
 
 /// Reads the reason of an override: one short line.
 pub fn parse_reason(text: &str) -> Result<String, String> {
+    parse_line(text, MAX_OVERRIDE_TEXT)
+}
+
+/// Reads the label of an owner. An empty one is refused, because it is usually an unset variable.
+pub fn parse_owner(text: &str) -> Result<String, String> {
+    Some(parse_line(text, MAX_OWNER_LABEL)?)
+        .filter(|label| !label.is_empty())
+        .ok_or_else(|| "it is empty".into())
+}
+
+fn parse_line(text: &str, limit: usize) -> Result<String, String> {
     let text = text.trim();
-    if text.len() > MAX_OVERRIDE_TEXT {
+    if text.len() > limit {
         Err(format!(
-            "it has {} bytes, and the limit is {MAX_OVERRIDE_TEXT}",
+            "it has {} bytes, and the limit is {limit}",
             text.len()
         ))
     } else if text.contains(is_control) {
@@ -294,6 +334,8 @@ struct RequestJson {
     force: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    owner: Option<String>,
 }
 
 /// Deserializes a field that is present as `Some`, even if it is `null`. Serde's default would not
@@ -347,9 +389,27 @@ pub fn parse_vip(name: &str) -> Result<OverrideTarget, String> {
 pub fn parse_client(network: &str, service: Option<&str>) -> Result<OverrideTarget, String> {
     service.map_or(Ok(()), |name| check_name("service", name))?;
     Ok(OverrideTarget::Client {
-        network: parse_network(network).map_err(|failure| failure.message)?,
+        network: parse_blocked_network(network).map_err(|failure| failure.message)?,
         service: service.map(str::to_owned),
     })
+}
+
+/// Reads the address or the network of a block. Host bits are refused, because they show a wrong prefix
+/// length, such as `/3` for `/32`.
+pub fn parse_blocked_network(text: &str) -> Result<IpNet, Failure> {
+    let network = parse_network(text)?;
+    let written = (text.split_once('/')).and_then(|(address, _)| address.parse::<IpAddr>().ok());
+    match written {
+        Some(address) if address.to_canonical() != network.addr().to_canonical() => {
+            Err(Failure::new(
+                format!("`{text}` has host bits"),
+                format!(
+                    "write `{address}` for the one address, or `{network}` for the whole network"
+                ),
+            ))
+        }
+        _ => Ok(network),
+    }
 }
 
 /// A network as text. A single address has no prefix length.
@@ -536,6 +596,7 @@ mod tests {
         ];
         for (text, (target, settings, seconds)) in cases {
             let request = OverrideRequest {
+                owner: None,
                 close_after: None,
                 force: false,
                 reason: None,
@@ -594,6 +655,14 @@ mod tests {
             ),
             (r#"{"target":{"node":"ha1"},"weight":5}"#, "no weight"),
             (
+                r#"{"target":{"node":"ha1"},"state":"drain","owner":" "}"#,
+                "`owner`: it is empty",
+            ),
+            (
+                r#"{"target":{"backend":"a/b"},"weight":5,"owner":"ci"}"#,
+                "have no `owner`",
+            ),
+            (
                 r#"{"target":{"node":"ha1"},"state":"asleep"}"#,
                 "unknown variant `asleep`",
             ),
@@ -636,6 +705,7 @@ mod tests {
     fn a_list_is_the_same_after_writing_and_reading_it() {
         let since: Timestamp = "2026-11-22T10:00:00Z".parse().expect("a valid timestamp");
         let entry = |setting, expires| OverrideEntry {
+            owner: None,
             close_after: None,
             target: web1(),
             setting,
@@ -665,7 +735,7 @@ mod tests {
     fn a_block_names_its_network_in_one_form() {
         for (written, read) in [
             ("10.1.0.66/32", "client 10.1.0.66 of db"),
-            ("10.1.0.66/24", "client 10.1.0.0/24 of db"),
+            ("10.1.0.0/24", "client 10.1.0.0/24 of db"),
             ("::ffff:10.1.0.66", "client 10.1.0.66 of db"),
             ("2001:DB8::0001", "client 2001:db8::1 of db"),
         ] {
@@ -674,7 +744,15 @@ mod tests {
                 read
             );
         }
-        assert!(parse_client("10.1.0.66:5432", None).is_err());
+        for wrong in [
+            "10.1.0.66:5432",
+            "10.1.0.66/24",
+            "10.1.0.66/3",
+            "2001:db8::1/64",
+            "::ffff:10.1.0.66/64",
+        ] {
+            assert!(parse_client(wrong, None).is_err(), "{wrong}");
+        }
     }
 
     #[test]

@@ -196,14 +196,14 @@ async fn change(
     client: &Client,
     context: &Context,
 ) -> Reply {
-    let operator = match authorize(&request, client.transport, context.token.as_ref()) {
+    let verified = match authorize(&request, client.transport, context.token.as_ref()) {
         Ok(operator) => operator,
         Err(denied) => return closing(*denied),
     };
-    let daemon = &*context.daemon;
+    let (daemon, operator) = (&*context.daemon, verified.description.clone());
     let has = |name| parameter(request.uri().query().unwrap_or_default(), name).is_some();
     match path {
-        ADMINISTRATION => operator_api::set_override(request, operator, daemon).await,
+        ADMINISTRATION => operator_api::set_override(request, verified, daemon).await,
         ADOPT => operator_api::adopt(&request, operator, daemon).await,
         FORGET => operator_api::forget(&request, operator, daemon).await,
         REFUSAL => {

@@ -1,7 +1,5 @@
 //! The operators' overrides in the status and in the API.
 
-use std::collections::BTreeSet;
-
 use jiff::Timestamp;
 use strum::VariantArray;
 
@@ -10,7 +8,7 @@ use crate::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
 use crate::status::{self, Snapshot, member_name};
 use chinthe_config::{Identity, duration_text};
 use chinthe_core::{
-    Override, OverrideKind, OverrideTarget, OverrideValue, Overrides, Roster, Time,
+    Core, Override, OverrideKind, OverrideTarget, OverrideValue, Overrides, Roster, Time,
 };
 
 /// The overrides that have an effect, or whose target only another node's file has.
@@ -26,18 +24,11 @@ pub(super) fn override_statuses(snapshot: &Snapshot) -> Vec<status::Override> {
     in_force.retain(|(target, entry)| match target {
         _ if core.overrides.unknown_targets.contains(*target) => true,
         OverrideTarget::Everywhere { backend } => {
-            let exceptions: BTreeSet<_> = all
-                .exceptions(target, entry.value.kind())
-                .map(|(target, _)| target)
-                .collect();
+            let exceptions = all.services_excepted_from(target, entry);
             exceptions.is_empty()
                 || node.config.services.iter().any(|service| {
-                    let target = OverrideTarget::Backend {
-                        service: service.name.clone(),
-                        backend: backend.clone(),
-                    };
                     service.backends.iter().any(|known| known.name == *backend)
-                        && !exceptions.contains(&target)
+                        && !exceptions.contains(&service.name.as_str())
                 })
         }
         OverrideTarget::Vip { vip } => node
@@ -56,8 +47,11 @@ pub(super) fn override_statuses(snapshot: &Snapshot) -> Vec<status::Override> {
             let mut shown =
                 override_status(override_entry(found, &core.cluster.roster, &node.identity));
             if shown.is_block {
-                shown.setting +=
-                    &status::list(", except in ", all.services_excepted_from(found.0), ", ");
+                shown.setting += &status::list(
+                    ", except in ",
+                    all.services_excepted_from(found.0, found.1),
+                    ", ",
+                );
             }
             shown
         })
@@ -74,21 +68,26 @@ pub fn list_overrides(
     list_unexpired(overrides.iter(), roster, identity, now)
 }
 
-/// The overrides that decide about `target`, for the reply to a command. One for `*/BACKEND` is left
-/// out of its own list if a service has replaced it, because it no longer applies to all.
+/// The overrides that apply to `target`, for the reply to a command. For a kind without any, the list has
+/// the latest end.
 pub fn overrides_of_target(
-    overrides: &Overrides,
-    roster: &Roster,
+    core: &Core,
     identity: &Identity,
     target: &OverrideTarget,
     now: Time,
 ) -> OverrideList {
-    let deciding = (OverrideKind::VARIANTS.iter().copied())
-        .filter(|kind| overrides.exceptions(target, *kind).next().is_none())
-        .filter_map(|kind| overrides.deciding(target, kind));
-    let mut deciding: Vec<_> = deciding.collect();
-    deciding.sort_by_key(|(target, _)| *target);
-    list_unexpired(deciding.into_iter(), roster, identity, now)
+    let (overrides, roster) = (core.overrides(), core.roster());
+    let of_kind = |kind: &OverrideKind| {
+        let mut applying = overrides.applying_in(&core.settings().services, target, *kind, now);
+        if applying.is_empty() {
+            let latest = overrides.latest(target, *kind);
+            applying.extend(latest.filter(|(_, entry)| entry.value.is_default()));
+        }
+        applying
+    };
+    let mut found: Vec<_> = OverrideKind::VARIANTS.iter().flat_map(of_kind).collect();
+    found.sort_by_key(|(target, _)| *target);
+    list_unexpired(found.into_iter(), roster, identity, now)
 }
 
 fn list_unexpired<'a>(
@@ -130,6 +129,7 @@ pub fn override_entry(
             .map(|ms| timestamp_from_unix_ms(ms).unwrap_or(Timestamp::MAX)),
         close_after: entry.close_after.map(duration_text),
         by: member_name(roster, identity, entry.stamp.writer),
+        owner: entry.owner.as_ref().map(ToString::to_string),
         author: text(&entry.author),
         reason: text(&entry.reason),
     }
@@ -146,6 +146,7 @@ fn override_status(entry: OverrideEntry) -> status::Override {
         setting,
         until: entry.expires,
         by: entry.by,
+        owner: entry.owner,
         author: entry.author,
         reason: entry.reason,
     }

@@ -38,7 +38,8 @@ use chinthe_config::Node;
 use chinthe_core::guard::Report;
 use chinthe_core::{
     AttemptFailure, DrainLimit, Holders, MemberId, NodeObservation, OverrideTarget, OverrideValue,
-    Roster, Service, ServiceId, Services, Time, Transition, Verdict, VipId, VipInstance, Vips,
+    Owner, Roster, Service, ServiceId, Services, Time, Transition, Verdict, VipId, VipInstance,
+    Vips,
 };
 use chinthe_privileged::clock;
 use chinthe_proxy::Proxy;
@@ -372,13 +373,16 @@ impl Reporter {
 }
 
 /// Logs that the time of an override is over.
-pub fn log_expiry(target: &OverrideTarget, value: OverrideValue) {
+pub fn log_expiry(target: &OverrideTarget, value: OverrideValue, owner: Option<&Owner>) {
+    let owner = owner.map(ToString::to_string);
+    let owner = owner.as_deref();
     if let OverrideTarget::Client { network, service } = target {
         return Event::ClientUnblocked {
             client: &network_text(network),
             service: service.as_deref(),
             by: None,
             reason: None,
+            owner,
         }
         .emit();
     }
@@ -389,6 +393,7 @@ pub fn log_expiry(target: &OverrideTarget, value: OverrideValue) {
             OverrideValue::Weight(weight) => OverrideSetting::Weight(weight).to_string(),
             OverrideValue::Holder(_) | OverrideValue::Blocked(_) => "move".to_owned(),
         },
+        owner,
     }
     .emit();
 }

@@ -116,6 +116,9 @@ pub struct Override {
     pub until: Option<Timestamp>,
     /// The node on which the operator has set the override.
     pub by: String,
+    /// The owner of a drain, a maintenance or a block, such as `socket:alice` or `token:deploy`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     /// The operator, such as `alice (user 0 over the socket)`.
     #[serde(default)]
     pub author: Option<String>,

@@ -400,7 +400,9 @@ fn checks(status: &Status) -> Table {
 }
 
 fn overrides(status: &Status) -> Table {
-    let mut table = Table::new(["OVERRIDE", "SETTING", "UNTIL", "SET ON", "BY", "REASON"]);
+    let mut table = Table::new([
+        "OVERRIDE", "SETTING", "UNTIL", "OWNER", "SET ON", "BY", "REASON",
+    ]);
     for entry in &status.overrides {
         let until = entry
             .until
@@ -409,6 +411,7 @@ fn overrides(status: &Status) -> Table {
             entry.target.clone(),
             entry.setting.clone(),
             until,
+            (entry.owner.as_deref()).map_or_else(|| "-".to_owned(), printable),
             entry.by.clone(),
             entry
                 .author

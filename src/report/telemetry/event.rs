@@ -256,18 +256,18 @@ events! {
         "A command of `notify` has failed, was refused, or was killed."
         => "`notify` of `{vip}` has failed for {state}: {reason}.";
 
-    INFO "override.set" OverrideSet(target: &'a str, value: &'a str, duration: &'a str, by: &'a str, reason: Option<&'a str>)
+    INFO "override.set" OverrideSet(target: &'a str, value: &'a str, duration: &'a str, by: &'a str, reason: Option<&'a str>, owner: Option<&'a str>)
         "An operator has set an override on this node. `reason` is the text of `--reason`."
-        => "An operator has set `{target}` to {value} ({duration}, by {by})[: {reason}].";
-    INFO "override.expired" OverrideExpired(target: &'a str, value: &'a str)
+        => "An operator has set `{target}` to {value} ({duration}, by {by}[, owner {owner}])[: {reason}].";
+    INFO "override.expired" OverrideExpired(target: &'a str, value: &'a str, owner: Option<&'a str>)
         "The time of `--for` is over, so the override has ended."
-        => "The time of `{target}` ({value}) is over.";
-    INFO "client.blocked" ClientBlocked(client: &'a str, service: Option<&'a str>, duration: &'a str, by: &'a str, reason: Option<&'a str>)
+        => "The time of `{target}` ({value}[, owner {owner}]) is over.";
+    INFO "client.blocked" ClientBlocked(client: &'a str, service: Option<&'a str>, duration: &'a str, by: &'a str, reason: Option<&'a str>, owner: Option<&'a str>)
         "An operator has blocked a client on this node. Only the log, the admin socket and clients with the token get `client` and `reason`."
-        => "An operator has blocked `{client}`[ in `{service}`] ({duration}, by {by})[: {reason}].";
-    INFO "client.unblocked" ClientUnblocked(client: &'a str, service: Option<&'a str>, by: Option<&'a str>, reason: Option<&'a str>)
+        => "An operator has blocked `{client}`[ in `{service}`] ({duration}, by {by}[, owner {owner}])[: {reason}].";
+    INFO "client.unblocked" ClientUnblocked(client: &'a str, service: Option<&'a str>, by: Option<&'a str>, reason: Option<&'a str>, owner: Option<&'a str>)
         "An operator has ended a block on this node. Without `by`, the time of `--for` is over."
-        => "`{client}` is unblocked[ in `{service}`][, by {by}][: {reason}].";
+        => "`{client}` is unblocked[ in `{service}`][ for the owner {owner}][, by {by}][: {reason}].";
     ERROR "state.damaged" StateDamaged(file: &'a str, error: &'a str)
         "The node can't read a file of its state directory, and has set it aside."
         => "This node has set a damaged file aside as {file}: {error}.";

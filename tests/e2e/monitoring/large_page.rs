@@ -226,7 +226,11 @@ impl Daemon for LargeCluster {
         OverrideList::default()
     }
 
-    fn set_override(&self, _: OverrideRequest, _: String) -> oneshot::Receiver<OverrideResult> {
+    fn set_override(
+        &self,
+        _: OverrideRequest,
+        _: chinthe_report::admin::Operator,
+    ) -> oneshot::Receiver<OverrideResult> {
         oneshot::channel().1
     }
 

@@ -16,6 +16,7 @@ use crate::support::reload::previous_release;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drain_reaches_all_nodes_and_survives_their_restarts),
+    test_fn!(a_deployment_leaves_the_maintenance_of_another_owner),
     test_fn!(an_override_ends_on_all_nodes_after_its_time).long(),
     test_fn!(of_two_opposite_overrides_the_same_one_wins_on_all_nodes).long(),
     test_fn!(a_command_fails_and_names_a_running_node_that_does_not_confirm_it).long(),
@@ -171,6 +172,42 @@ fn a_drain_reaches_all_nodes_and_survives_their_restarts(sandbox: Sandbox) -> Ou
     Ok(())
 }
 
+fn a_deployment_leaves_the_maintenance_of_another_owner(sandbox: Sandbox) -> Outcome {
+    let lab = three(sandbox)?;
+    let [ha1, ha2] = [lab.node("ha1")?, lab.node("ha2")?];
+    let mut maint = ha1.command();
+    maint.args(["maint", "myweb/web1", "--reason", "corrupt disk"]);
+    maint.env("SUDO_USER", "alice").succeed()?;
+    let deploy = |words: &str, status| {
+        let mut command = ha2.command();
+        command
+            .args(words.split(' '))
+            .args(["myweb/web1", "--owner", "ci"]);
+        command.exit_with(&[status])
+    };
+    assert_eq!(
+        deploy("drain", 0)?,
+        "myweb/web1: maint by socket:alice, drain\n"
+    );
+    let status = ha1.status()?;
+    let owners = [0, 1].map(|row| status["overrides"][row]["owner"].as_str());
+    assert_eq!(owners, [Some("socket:alice"), Some("socket:ci")]);
+    for (words, status) in [
+        ("ready", 0),
+        ("ready", 1),
+        ("drain", 0),
+        ("ready --wait", 1),
+    ] {
+        let printed = deploy(words, status)?;
+        let is_named = printed.contains("`socket:alice`") && printed.contains("corrupt disk");
+        assert!(is_named || words == "drain", "{printed}");
+        assert!(all_show(&lab, "web1", "maint"));
+    }
+    assert_eq!(deploy("ready --force", 0)?, "myweb/web1: ready\n");
+    assert!(all_show(&lab, "web1", "ready"));
+    Ok(())
+}
+
 fn an_override_ends_on_all_nodes_after_its_time(sandbox: Sandbox) -> Outcome {
     let lab = three(sandbox)?;
     let lasting = Duration::from_secs(3);
@@ -274,7 +311,7 @@ fn a_timed_override_needs_force_to_replace_one_without_an_end(sandbox: Sandbox) 
         .args(["maint", "*/web1", "--reason", "restore"])
         .env("SUDO_USER", "alice")
         .succeed()?;
-    let timed = ["drain", "myweb/web1", "--for", "1h"];
+    let timed = ["drain", "myweb/web1", "--for", "1h", "--owner", "alice"];
     let error = ha2.command().args(timed).exit_with(&[1])?;
     for part in [
         "`*/web1` has maint without an end",

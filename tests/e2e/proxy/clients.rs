@@ -177,6 +177,8 @@ fn any_node_lists_the_clients_of_all_and_blocks_one(sandbox: Sandbox) -> Outcome
     }
 
     assert!(refusal_of(ha2, "block 192.168.56.128/25")?.contains("all present clients of `db`"));
+    assert!(refusal_of(ha2, "block 10.0.0.0/8")?.contains("wider than /16"));
+    assert!(refusal_of(ha2, "block 10.9.3.77/3 --force")?.contains("has host bits"));
     let reply = say(ha2, &format!("block {GREEDY} --reason from-{GREEDY}"))?;
     assert_eq!(
         reply,
@@ -485,6 +487,18 @@ fn fail2ban_blocks_and_unblocks_a_client_with_the_action_of_the_guide(sandbox: S
         block["until"].is_string() && block["reason"] == "fail2ban: myweb",
         "{block}"
     );
+    assert_eq!(block["owner"], "socket:fail2ban-myweb");
+    say(ha1, &format!("block {GREEDY}"))?;
     client(&["unban", &GREEDY.to_string()])?;
+    cluster.wait_for("only the operator's block", || {
+        let status = ha1.status();
+        status.is_ok_and(|one| {
+            one["overrides"]
+                .as_array()
+                .is_some_and(|all| all.len() == 1)
+        })
+    })?;
+    assert!(connect(lab, GREEDY, ha1).is_err());
+    say(ha1, &format!("unblock {GREEDY}"))?;
     Ok(cluster.wait_for("the end of the block", || connect(lab, GREEDY, ha1).is_ok())?)
 }

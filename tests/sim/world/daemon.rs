@@ -19,6 +19,7 @@ use crate::world::{Datagram, Event, Payload, World};
 use chinthe_core::HealthInput;
 use chinthe_core::NodeInput;
 use chinthe_core::PeerInput;
+use chinthe_core::{CommandRefusal, OverrideCommand};
 
 /// The number of datagrams that wait for a stopped daemon in the socket's buffer.
 pub(crate) const SOCKET_BUFFER: usize = 2000;
@@ -61,7 +62,11 @@ pub(crate) struct Daemon {
     pub(crate) gossip: Gossip,
     /// The latest command of an operator.
     pub(crate) command: Option<chinthe_core::OverrideStamp>,
-    /// It leaves gossip when that command is confirmed.
+    /// The commands that the control loop has not judged yet.
+    pub(crate) waiting: Vec<OverrideCommand>,
+    /// The commands that it has judged.
+    pub(crate) judged: Vec<(OverrideCommand, Result<(), CommandRefusal>)>,
+    /// It leaves gossip when its latest command is confirmed.
     may_leave: bool,
     /// For each VIP: when its last connection ends after this node has lost it.
     pub(crate) connections_until: Vec<Time>,
@@ -101,6 +106,8 @@ impl Daemon {
             inputs: VecDeque::new(),
             gossip: Gossip::new(machines, now),
             command: None,
+            waiting: Vec::new(),
+            judged: Vec::new(),
             may_leave: false,
             connections_until: vec![Time::ZERO; vips],
             path_checks: BTreeMap::new(),
@@ -235,16 +242,43 @@ impl World {
         }
     }
 
+    fn record_input_or_command(&mut self, index: usize, input: Input) {
+        if let Input::Command { entry, .. } = &input {
+            let daemon = self.daemon_mut(index);
+            daemon.command = Some(entry.stamp);
+            daemon.gossip.view.record_command(entry.stamp);
+        }
+        self.record(index, input);
+    }
+
+    /// Passes a command to a running daemon, which may refuse it.
+    pub(crate) fn give_command(&mut self, index: usize, command: OverrideCommand) {
+        self.daemon_mut(index).waiting.push(command);
+        self.run_daemon(index);
+    }
+
+    fn judge_commands(&mut self, index: usize) {
+        for command in std::mem::take(&mut self.daemon_mut(index).waiting) {
+            let (local, wall_clock) = (self.local(index), self.wall_clock(index));
+            let plan = (self.daemon_mut(index).core).plan_command(&command, local, wall_clock);
+            let result = plan.map(|entries| {
+                for (target, entry) in entries {
+                    self.record_input_or_command(index, Input::Command { target, entry });
+                }
+            });
+            // As in the driver, a command takes effect before the next one is judged.
+            let daemon = self.daemon_mut(index);
+            daemon.core.decide(daemon.round.woke_at());
+            daemon.judged.push((command, result));
+        }
+    }
+
     fn read_inputs(&mut self, index: usize) {
         while let Some(input) = self.daemon_mut(index).inputs.pop_front() {
             self.daemon_mut(index).is_stopping |= input == Input::Node(NodeInput::Shutdown);
-            if let Input::Command { entry, .. } = &input {
-                let daemon = self.daemon_mut(index);
-                daemon.command = Some(entry.stamp);
-                daemon.gossip.view.record_command(entry.stamp);
-            }
-            self.record(index, input);
+            self.record_input_or_command(index, input);
         }
+        self.judge_commands(index);
         self.poll_view(index);
     }
 

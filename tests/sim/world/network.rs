@@ -43,7 +43,7 @@ const REORDER_DELAY: Duration = Duration::from_millis(60);
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
     pub(crate) quality: Quality,
-    stations: usize,
+    pub(crate) stations: usize,
     /// `cut[from * stations + to]`: no packet gets from one to the other.
     cut: Vec<bool>,
     /// Since when packets pass in both directions, for each pair.

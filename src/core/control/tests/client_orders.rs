@@ -9,7 +9,7 @@ fn node() -> TestNode {
     TestNode::holding(settings(100, &["a", "b"], &[]))
 }
 
-fn client(service: Option<&str>) -> OverrideTarget {
+pub(super) fn client(service: Option<&str>) -> OverrideTarget {
     OverrideTarget::Client {
         network: "192.0.2.0/24".parse().unwrap(),
         service: service.map(Into::into),
@@ -34,7 +34,7 @@ impl TestNode {
         self.handle(Input::Command { target, entry });
     }
 
-    fn is_blocked(&self) -> [bool; 2] {
+    pub(super) fn is_blocked(&self) -> [bool; 2] {
         let blocks = &self.core.services().client_orders().blocks;
         [WEB, ServiceId(2)].map(|service| blocks.iter().any(|block| block.applies_to(service)))
     }
@@ -49,32 +49,10 @@ impl TestNode {
 }
 
 #[test]
-fn the_latest_command_for_a_service_or_for_all_decides_about_a_block() {
-    let mut node = node();
-    for (service, blocked, expected) in [
-        (Some("web"), true, [true, false]),
-        (None, false, [false, false]),
-        (Some("unknown"), true, [false, false]),
-        (None, true, [true, true]),
-        (Some("web"), false, [false, true]),
-        (None, true, [true, true]),
-    ] {
-        node.order(client(service), OverrideValue::Blocked(blocked), |_| {});
-        assert_eq!(node.is_blocked(), expected, "{service:?} {blocked}");
-    }
-}
-
-#[test]
 fn a_block_for_all_services_outlasts_a_later_timed_one_for_a_single_service() {
     let mut node = node();
     node.order(client(None), OverrideValue::Blocked(true), |_| {});
     let (in_web, expires_at) = (client(Some("web")), Some(node.now + MINUTE));
-    assert_eq!(
-        node.core
-            .overrides()
-            .open_ended_replaced_by(&in_web, OverrideKind::Blocked),
-        None
-    );
     node.order(in_web, OverrideValue::Blocked(true), |entry| {
         entry.expires_at = expires_at;
     });

@@ -2,10 +2,12 @@
 //! node, and blocked clients.
 //!
 //! Every node has all overrides, stores them on its disk, and passes them on. Of two overrides for the
-//! same target and kind the one with the later stamp applies, also if it arrives first. So all nodes
-//! that have received the same overrides agree.
+//! same target, kind and owner the one with the later stamp applies, also if it arrives first. So all
+//! nodes that have received the same overrides agree. Of several owners' overrides, the strictest counts.
 
+mod command;
 mod history;
+mod owner;
 mod portable;
 mod table;
 
@@ -16,7 +18,9 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
+pub use self::command::{CommandRefusal, OverrideCommand, TargetedOverride};
 pub use self::history::OverrideHistory;
+pub use self::owner::{Caller, MAX_OWNER_LABEL, Owner};
 pub use self::portable::{PortableOverride, StoredOverrides};
 pub use self::table::{AddressOverrides, MAX_OVERRIDES, MAX_TABLE_ENTRIES, Overrides};
 
@@ -85,7 +89,7 @@ impl OverrideTarget {
     }
 
     /// Whether this is for all services, and `other` is the same backend or network in one.
-    fn includes(&self, other: &Self) -> bool {
+    pub fn includes(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Everywhere { backend: name }, Self::Backend { backend, .. }) => backend == name,
             (
@@ -123,6 +127,13 @@ pub enum OverrideKind {
     Holder,
     /// Whether a client is refused.
     Blocked,
+}
+
+impl OverrideKind {
+    /// Whether each owner has its own override of this kind. Otherwise the last command wins.
+    pub const fn has_owner(self) -> bool {
+        matches!(self, Self::State | Self::Blocked)
+    }
 }
 
 /// The value that an operator override sets.
@@ -206,6 +217,10 @@ pub struct Override {
     pub value: OverrideValue,
     /// When and where the override was made.
     pub stamp: OverrideStamp,
+    /// `None` for a weight and a move. Any owner can end a drain, a maintenance or a block without one,
+    /// which comes from the stored format 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
     /// When the override expires, in milliseconds since the Unix epoch on its writer's clock.
     pub expires_unix_ms: Option<u64>,
     /// When the override expires on this node's monotonic clock, which does not jump when the wall
@@ -228,11 +243,12 @@ pub struct Override {
 }
 
 impl Override {
-    /// An override without an end, an author or a reason.
+    /// An override without an owner, an end, an author or a reason.
     pub const fn new(value: OverrideValue, stamp: OverrideStamp) -> Self {
         Self {
             value,
             stamp,
+            owner: None,
             expires_unix_ms: None,
             expires_at: None,
             is_expiry_estimated: false,
@@ -261,7 +277,19 @@ impl Override {
             milliseconds: self.stamp.milliseconds.saturating_add(1),
             writer: NO_WRITER,
         };
-        Self::new(value, stamp)
+        Self {
+            owner: self.owner.clone(),
+            ..Self::new(value, stamp)
+        }
+    }
+
+    /// Whether this entry, which is for the single service of `target`, applies there instead of the
+    /// entry `for_all` services. A later block in one service is no exception from a block, also after
+    /// its time is over.
+    fn is_exception_from(&self, for_all: &Self, target: &OverrideTarget) -> bool {
+        (&self.owner, self.value.kind()) == (&for_all.owner, for_all.value.kind())
+            && self.stamp > for_all.stamp
+            && (!target.is_client() || self.value.is_default() && !self.is_tombstone())
     }
 
     /// Takes from another `copy` of the same override what that one has more exactly. Returns whether

@@ -12,9 +12,9 @@ use ipnet::IpNet;
 
 use super::{
     AdminState, Override, OverrideHistory, OverrideKind, OverrideStamp, OverrideTarget,
-    OverrideValue,
+    OverrideValue, Owner,
 };
-use crate::model::{MemberId, Time};
+use crate::model::{MemberId, ServiceSettings, Time};
 
 /// How many overrides of backends can apply at a time, and how many blocks. Those of nodes and VIPs
 /// don't count.
@@ -28,13 +28,16 @@ const RESERVED_ENTRIES: usize = 300;
 /// The state and the weight that operators have set for single addresses of a backend.
 pub type AddressOverrides = BTreeMap<SocketAddr, (AdminState, Option<u16>)>;
 
+type Key = (OverrideTarget, OverrideKind, Option<Owner>);
+
 /// All operator overrides (drains, maintenance, weights, moves of VIPs and blocks), one for each
-/// target and kind. An entry for one service is always later than that for all services.
+/// target, kind and owner. An entry for a backend in one service is always later than its owner's
+/// entry for all services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Overrides {
-    entries: BTreeMap<(OverrideTarget, OverrideKind), Override>,
+    entries: BTreeMap<Key, Override>,
     pub(crate) history: OverrideHistory,
-    /// A drain of a node that doesn't apply for now.
+    /// The latest drain of a node whose drains don't apply for now.
     pub(crate) suspended: Option<OverrideStamp>,
 }
 
@@ -59,21 +62,24 @@ impl Overrides {
     /// already, or the table is full.
     pub fn insert_if_newer(&mut self, target: OverrideTarget, entry: Override) -> bool {
         let kind = entry.value.kind();
-        let key = (target, kind);
+        let key = (target, kind, entry.owner.clone());
         if let Some(known) = self.entries.get_mut(&key)
             && known.stamp == entry.stamp
         {
             return known.complete_from(&entry);
         }
-        let is_replaced =
-            (self.deciding(&key.0, kind)).is_some_and(|(_, known)| known.stamp > entry.stamp);
+        let for_all = self.for_all_services(&key).filter(|_| key.0.is_backend());
+        let known = self.entries.get(&key).or(for_all);
+        let is_replaced = known.is_some_and(|known| known.stamp > entry.stamp);
         let is_full = !self.entries.contains_key(&key) && self.is_full_for(&key.0);
         if is_replaced || is_full || self.history.has_evicted(entry.stamp) {
             return false;
         }
-        if key.0.is_for_all_services() {
-            self.entries.retain(|(other, other_kind), earlier| {
-                !(key.0.includes(other) && *other_kind == kind && earlier.stamp < entry.stamp)
+        if matches!(key.0, OverrideTarget::Everywhere { .. }) {
+            self.entries.retain(|(other, other_kind, owner), earlier| {
+                !(key.0.includes(other)
+                    && (*other_kind, owner) == (kind, &key.2)
+                    && earlier.stamp < entry.stamp)
             });
         }
         self.entries.insert(key, entry);
@@ -123,14 +129,15 @@ impl Overrides {
     }
 
     /// Whether an entry is in force, or makes one service an exception from an override for all.
-    fn has_effect(
-        &self,
-        (target, kind): &(OverrideTarget, OverrideKind),
-        entry: &Override,
-        now: Time,
-    ) -> bool {
-        let for_all = || self.entries.get(&(target.in_all_services()?, *kind));
-        entry.is_in_force(now) || for_all().is_some_and(|earlier| earlier.is_in_force(now))
+    fn has_effect(&self, key: &Key, entry: &Override, now: Time) -> bool {
+        let is_exception =
+            |all: &Override| all.is_in_force(now) && entry.is_exception_from(all, &key.0);
+        entry.is_in_force(now) || self.for_all_services(key).is_some_and(is_exception)
+    }
+
+    /// The same owner's entry for all services, if `key` is for a single one.
+    fn for_all_services(&self, (target, kind, owner): &Key) -> Option<&Override> {
+        (self.entries).get(&(target.in_all_services()?, *kind, owner.clone()))
     }
 }
 
@@ -147,15 +154,16 @@ impl Overrides {
         }
     }
 
-    /// Whether no more than [`MAX_OVERRIDES`] apply after `target` has got these `values`. An end
-    /// and a change of an override in force always have room.
-    pub fn has_room_for(
+    /// Whether no more than [`MAX_OVERRIDES`] apply after `owner` has given `target` these
+    /// `values`. An end and a change of an override in force always have room.
+    pub(super) fn has_room_for(
         &self,
         target: &OverrideTarget,
         values: &[OverrideValue],
+        owner: &Owner,
         now: Time,
     ) -> bool {
-        let in_force = |key: &(OverrideTarget, OverrideKind)| {
+        let in_force = |key: &Key| {
             (key.0.is_backend(), key.0.is_client()) == (target.is_backend(), target.is_client())
                 && self
                     .entries
@@ -163,81 +171,115 @@ impl Overrides {
                     .is_some_and(|one| one.is_in_force(now))
         };
         let is_added = |value: &&OverrideValue| {
-            !value.is_default() && !in_force(&(target.clone(), value.kind()))
+            let owner = value.kind().has_owner().then(|| owner.clone());
+            !value.is_default() && !in_force(&(target.clone(), value.kind(), owner))
         };
         let added = values.iter().filter(is_added).count();
         let counted = self.entries.keys().filter(|key| in_force(key));
         let is_limited = target.is_backend() || target.is_client();
         !is_limited || added == 0 || counted.count() + added <= MAX_OVERRIDES
     }
-
-    /// An override without an end that a new one for `target` would replace, at least in one service.
-    pub fn open_ended_replaced_by<'a>(
-        &'a self,
-        target: &'a OverrideTarget,
-        kind: OverrideKind,
-    ) -> Option<(&'a OverrideTarget, &'a Override)> {
-        // A block for all services outlasts a later one for a single service.
-        let deciding = (self.deciding(target, kind))
-            .filter(|(other, _)| !target.is_client() || *other == target);
-        let mut replaced = deciding.into_iter().chain(self.exceptions(target, kind));
-        replaced.find(|(_, entry)| !entry.value.is_default() && entry.expires_at.is_none())
-    }
 }
 
 /// What applies.
 impl Overrides {
-    /// The entry that decides about `target`, even if it has expired: the target's own, or else the
-    /// one for all services.
-    pub fn deciding(
+    /// The entries of all owners with exactly this target, also the ends and the expired ones.
+    pub(crate) fn entries_of(
         &self,
         target: &OverrideTarget,
         kind: OverrideKind,
-    ) -> Option<(&OverrideTarget, &Override)> {
-        let own = self.entries.get_key_value(&(target.clone(), kind));
-        let for_all = || {
-            self.entries
-                .get_key_value(&(target.in_all_services()?, kind))
-        };
-        own.or_else(for_all)
-            .map(|((target, _), entry)| (target, entry))
+    ) -> impl Iterator<Item = (&OverrideTarget, &Override)> + use<'_> {
+        let first = (target.clone(), kind, None);
+        let entries = self.entries.range(&first..);
+        entries
+            .take_while(move |(key, _)| (&key.0, key.1) == (&first.0, kind))
+            .map(|(key, entry)| (&key.0, entry))
     }
 
-    /// The entries of single services that replace the one for all services there.
-    pub fn exceptions<'a>(
-        &'a self,
-        target: &'a OverrideTarget,
+    /// The entries for single services that `target` includes, if it is for all services.
+    fn entries_within(
+        &self,
+        target: &OverrideTarget,
         kind: OverrideKind,
-    ) -> impl Iterator<Item = (&'a OverrideTarget, &'a Override)> {
+    ) -> Vec<(&OverrideTarget, &Override)> {
         // The entries of a network follow each other, and there can be a thousand networks.
         let (first, are_adjacent) = match target {
-            OverrideTarget::Client { .. } => (Included((target.clone(), kind)), true),
+            _ if !target.is_for_all_services() => return Vec::new(),
+            OverrideTarget::Client { .. } => (Included((target.clone(), kind, None)), true),
             _ => (Unbounded, false),
         };
         let entries = self.entries.range((first, Unbounded));
         entries
-            .map(|((other, _), entry)| (other, entry))
-            .take_while(move |(other, _)| {
-                !are_adjacent || *other == target || target.includes(other)
-            })
-            .filter(move |(other, entry)| target.includes(other) && entry.value.kind() == kind)
+            .map(|(key, entry)| (&key.0, entry))
+            .take_while(|(other, _)| !are_adjacent || *other == target || target.includes(other))
+            .filter(|(other, entry)| target.includes(other) && entry.value.kind() == kind)
+            .collect()
     }
 
-    /// The services in which an operator has ended the block for all services. A later block in one
-    /// service is no exception, also after its time is over.
-    pub fn services_excepted_from<'a>(
-        &'a self,
-        block: &'a OverrideTarget,
-    ) -> impl Iterator<Item = &'a str> {
-        let later = self.exceptions(block, OverrideKind::Blocked);
-        later.filter_map(|(target, entry)| match target {
-            OverrideTarget::Client { service, .. }
-                if entry.value.is_default() && !entry.is_tombstone() =>
-            {
-                service.as_deref()
-            }
+    /// The overrides in force that apply to `target`, at least in one service.
+    pub fn applying(
+        &self,
+        target: &OverrideTarget,
+        kind: OverrideKind,
+        now: Time,
+    ) -> Vec<(&OverrideTarget, &Override)> {
+        let mut found: Vec<_> = self.entries_of(target, kind).collect();
+        if let Some(for_all) = target.in_all_services() {
+            found.extend(self.entries_of(&for_all, kind).filter(|(_, all)| {
+                let own = self.entries.get(&(target.clone(), kind, all.owner.clone()));
+                !own.is_some_and(|own| own.is_exception_from(all, target))
+            }));
+        }
+        found.extend(self.entries_within(target, kind));
+        found.retain(|(_, entry)| entry.is_in_force(now));
+        found
+    }
+
+    /// Like [`applying`](Self::applying), but without an override for `*/BACKEND` that has been replaced
+    /// in each of the `services` with that backend.
+    pub fn applying_in(
+        &self,
+        services: &[ServiceSettings],
+        target: &OverrideTarget,
+        kind: OverrideKind,
+        now: Time,
+    ) -> Vec<(&OverrideTarget, &Override)> {
+        let mut found = self.applying(target, kind, now);
+        found.retain(|(target, entry)| {
+            let OverrideTarget::Everywhere { backend } = target else {
+                return true;
+            };
+            let exceptions = self.services_excepted_from(target, entry);
+            exceptions.is_empty()
+                || services.iter().any(|service| {
+                    !exceptions.contains(&service.name.as_str())
+                        && service.backends.iter().any(|one| one.name == *backend)
+                })
+        });
+        found
+    }
+
+    /// The latest entry for `target`, or for the same in all services. It may be an end, or expired.
+    pub fn latest(
+        &self,
+        target: &OverrideTarget,
+        kind: OverrideKind,
+    ) -> Option<(&OverrideTarget, &Override)> {
+        let targets = [Some(target.clone()), target.in_all_services()];
+        let entries = (targets.iter().flatten()).flat_map(|one| self.entries_of(one, kind));
+        entries.max_by_key(|(_, entry)| entry.stamp)
+    }
+
+    /// The services in which `entry` doesn't apply, although its `target` is for all services.
+    pub fn services_excepted_from(&self, target: &OverrideTarget, entry: &Override) -> Vec<&str> {
+        let within = self.entries_within(target, entry.value.kind()).into_iter();
+        let exceptions = within.filter(|(single, own)| own.is_exception_from(entry, single));
+        let services = exceptions.filter_map(|(single, _)| match single {
+            OverrideTarget::Client { service, .. } => service.as_deref(),
+            OverrideTarget::Backend { service, .. } => Some(service.as_str()),
             _ => None,
-        })
+        });
+        services.collect()
     }
 
     /// The blocks in force for any of the clients from `network`: in `service`, or with `None` in any.
@@ -257,9 +299,7 @@ impl Overrides {
             };
             let decides_in = |name: &str| match own {
                 Some(own) => own == name,
-                None => !self
-                    .services_excepted_from(target)
-                    .any(|other| other == name),
+                None => !self.services_excepted_from(target, entry).contains(&name),
             };
             entry.is_in_force(now)
                 && (blocked.contains(&network) || network.contains(blocked))
@@ -268,21 +308,25 @@ impl Overrides {
         overlapping.map(|(target, _)| target)
     }
 
+    /// The value of a kind that has no owners.
     fn value_in_force(
         &self,
         target: &OverrideTarget,
         kind: OverrideKind,
         now: Time,
     ) -> Option<OverrideValue> {
-        let (_, entry) = self.deciding(target, kind)?;
-        (entry.is_in_force(now) && Some(entry.stamp) != self.suspended).then_some(entry.value)
+        let applying = self.applying(target, kind, now);
+        applying.first().map(|(_, entry)| entry.value)
     }
 
+    /// The strictest state that an owner has set.
     fn admin_state(&self, target: &OverrideTarget, now: Time) -> AdminState {
-        match self.value_in_force(target, OverrideKind::State, now) {
-            Some(OverrideValue::State(state)) => state,
-            _none => AdminState::Ready,
-        }
+        let applying = self.applying(target, OverrideKind::State, now);
+        let states = applying.iter().map(|(_, entry)| match entry.value {
+            OverrideValue::State(state) => state,
+            _ => AdminState::Ready,
+        });
+        states.max().unwrap_or_default()
     }
 
     /// The state and the weight that operators have set for a backend.
@@ -306,7 +350,7 @@ impl Overrides {
     /// The backends with an entry. The many others need no lookup.
     pub fn named_backends(&self) -> NamedBackends<'_> {
         let mut named = NamedBackends::default();
-        for (target, _) in self.entries.keys() {
+        for (target, ..) in self.entries.keys() {
             match target {
                 OverrideTarget::Backend { service, backend }
                 | OverrideTarget::Address {
@@ -330,8 +374,8 @@ impl Overrides {
             backend: backend.into(),
             address: (Ipv4Addr::UNSPECIFIED, 0).into(),
         };
-        let entries = self.entries.range((first, OverrideKind::State)..);
-        let own = entries.map_while(|((target, _), entry)| match target {
+        let entries = self.entries.range((first, OverrideKind::State, None)..);
+        let own = entries.map_while(|((target, ..), entry)| match target {
             OverrideTarget::Address {
                 service: of,
                 backend: name,
@@ -343,7 +387,7 @@ impl Overrides {
         for (address, entry) in own.filter(|(_, entry)| entry.is_in_force(now)) {
             let (state, weight) = overrides.entry(address).or_default();
             match entry.value {
-                OverrideValue::State(value) => *state = value,
+                OverrideValue::State(value) => *state = value.max(*state),
                 OverrideValue::Weight(value) => *weight = value,
                 OverrideValue::Holder(_) | OverrideValue::Blocked(_) => {}
             }
@@ -353,7 +397,17 @@ impl Overrides {
 
     /// The state that operators have set for the node with this name; `Ready` if there is none.
     pub fn node_state(&self, node: &str, now: Time) -> AdminState {
+        if self.suspended.is_some() && self.suspended == self.latest_drain_of_node(node, now) {
+            return AdminState::Ready;
+        }
         self.admin_state(&OverrideTarget::Node { node: node.into() }, now)
+    }
+
+    /// The latest drain or maintenance in force of the node with this name, even if it is suspended.
+    pub(crate) fn latest_drain_of_node(&self, node: &str, now: Time) -> Option<OverrideStamp> {
+        let target = OverrideTarget::Node { node: node.into() };
+        let drains = self.applying(&target, OverrideKind::State, now);
+        drains.iter().map(|(_, entry)| entry.stamp).max()
     }
 
     /// The node to which an operator has moved the VIP with this name; `None` if no such move is in
@@ -370,7 +424,7 @@ impl Overrides {
     /// distinguishes a repeated move from the earlier one.
     pub(crate) fn latest_move_stamp(&self, vip: &str) -> Option<OverrideStamp> {
         let target = OverrideTarget::Vip { vip: vip.into() };
-        let (_, entry) = self.deciding(&target, OverrideKind::Holder)?;
+        let (_, entry) = self.latest(&target, OverrideKind::Holder)?;
         Some(entry.stamp)
     }
 
@@ -378,7 +432,7 @@ impl Overrides {
     pub fn iter(&self) -> impl Iterator<Item = (&OverrideTarget, &Override)> {
         self.entries
             .iter()
-            .map(|((target, _), entry)| (target, entry))
+            .map(|((target, ..), entry)| (target, entry))
     }
 
     /// Which overrides this table has ever had.

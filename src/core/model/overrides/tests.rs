@@ -124,6 +124,13 @@ fn a_new_stamp_is_later_than_all_known_ones_even_if_the_clock_was_set_back() {
     }
 }
 
+fn anyone() -> Owner {
+    Owner {
+        caller: Caller::Socket,
+        label: String::new(),
+    }
+}
+
 fn drains(count: usize) -> Overrides {
     table((0..count).map(|n| (backend(&format!("b{n}")), set_state(Drain, n as u64 + 1, 1))))
 }
@@ -136,15 +143,25 @@ fn the_limit_refuses_only_further_overrides_of_backends_and_never_half_a_command
     let mut overrides = drains(MAX_OVERRIDES - 1);
     overrides.insert_if_newer(node, set_state(Drain, 5000, 1));
     overrides.insert_if_newer(backend("ended"), set_state(Ready, 5001, 1));
-    assert!(overrides.has_room_for(&web1(), &[drain], NOW));
-    assert!(!overrides.has_room_for(&web1(), &both, NOW));
+    assert!(overrides.has_room_for(&web1(), &[drain], &anyone(), NOW));
+    assert!(!overrides.has_room_for(&web1(), &both, &anyone(), NOW));
 
-    let full = drains(MAX_OVERRIDES + 1);
+    let mut full = drains(MAX_OVERRIDES + 1);
+    let owned = Override {
+        owner: Some(anyone()),
+        ..set_state(Drain, 5000, 1)
+    };
+    full.insert_if_newer(backend("b0"), owned);
     let node = OverrideTarget::Node { node: "ha2".into() };
-    assert!(!full.has_room_for(&web1(), &[drain], NOW));
-    assert!(full.has_room_for(&web1(), &[OverrideValue::State(Ready)], NOW));
-    assert!(full.has_room_for(&backend("b0"), &[OverrideValue::State(Maint)], NOW));
-    assert!(full.has_room_for(&node, &[drain], NOW));
+    assert!(!full.has_room_for(&web1(), &[drain], &anyone(), NOW));
+    assert!(full.has_room_for(&web1(), &[OverrideValue::State(Ready)], &anyone(), NOW));
+    assert!(full.has_room_for(
+        &backend("b0"),
+        &[OverrideValue::State(Maint)],
+        &anyone(),
+        NOW
+    ));
+    assert!(full.has_room_for(&node, &[drain], &anyone(), NOW));
 }
 
 #[test]
@@ -177,14 +194,14 @@ fn blocks_and_the_overrides_of_backends_each_have_their_own_limit_and_room() {
     };
     let mut overrides = drains(MAX_TABLE_ENTRIES);
     add_blocks(&mut overrides, 0..MAX_OVERRIDES - 1);
-    assert!(overrides.has_room_for(&client(9999), &[block], NOW));
+    assert!(overrides.has_room_for(&client(9999), &[block], &anyone(), NOW));
     add_blocks(&mut overrides, MAX_OVERRIDES - 1..MAX_OVERRIDES);
-    assert!(!overrides.has_room_for(&client(9999), &[block], NOW));
+    assert!(!overrides.has_room_for(&client(9999), &[block], &anyone(), NOW));
 
     let mut overrides = Overrides::default();
     add_blocks(&mut overrides, 0..MAX_TABLE_ENTRIES / 2 + 1);
     assert_eq!(overrides.iter().count(), MAX_TABLE_ENTRIES / 2);
-    assert!(overrides.has_room_for(&web1(), &[drain], NOW));
+    assert!(overrides.has_room_for(&web1(), &[drain], &anyone(), NOW));
     assert!(overrides.insert_if_newer(web1(), set_state(Drain, 9000, 1)));
 }
 
@@ -250,28 +267,6 @@ fn the_history_of_many_daemons_stays_small_and_forgets_no_stamp() {
 }
 
 #[test]
-fn a_timed_override_would_replace_an_open_ended_one_of_the_same_backend_in_any_service() {
-    let replaced = |existing: &OverrideTarget, entry, new: &OverrideTarget| {
-        let overrides = table([(existing.clone(), entry)]);
-        let found = overrides.open_ended_replaced_by(new, OverrideKind::State);
-        assert_eq!(
-            overrides.open_ended_replaced_by(new, OverrideKind::Weight),
-            None
-        );
-        found.map(|(target, _)| target.clone())
-    };
-    let maint = || set_state(Maint, 1, 1);
-    for existing in [web1(), everywhere()] {
-        for new in [web1(), everywhere()] {
-            assert_eq!(replaced(&existing, maint(), &new), Some(existing.clone()));
-            assert_eq!(replaced(&existing, timed(maint(), MINUTE), &new), None);
-            assert_eq!(replaced(&existing, set_state(Ready, 1, 1), &new), None);
-        }
-        assert_eq!(replaced(&existing, maint(), &backend("web2")), None);
-    }
-}
-
-#[test]
 fn a_copy_lasts_until_its_time_and_never_longer_than_it_had_left() {
     const WALL: u64 = 1_800_000_000_000;
     let copy = PortableOverride::new(&web1(), &timed(set_state(Drain, 1, 1), MINUTE), NOW, WALL);
@@ -309,14 +304,15 @@ fn an_exact_expiry_corrects_an_estimate_and_another_estimate_does_not() {
 proptest! {
     #[test]
     fn nodes_that_have_received_the_same_overrides_agree(
-        parameters in prop::collection::vec((0u64..4, 1u64..4, 0usize..3, any::<bool>()), 1..12),
+        parameters in prop::collection::vec((0u64..4, 1u64..4, 0usize..3, any::<[bool; 2]>()), 1..12),
         start in any::<prop::sample::Index>(),
     ) {
         // Every stamp is unique, because a writer never uses one twice.
         let entries: Vec<_> = (parameters.iter().zip(0..))
-            .map(|((ms, writer, state, is_for_all), n)| {
+            .map(|((ms, writer, state, [is_for_all, has_owner]), n)| {
                 let target = if *is_for_all { everywhere() } else { web1() };
-                (target, set_state(AdminState::VARIANTS[*state], ms * 100 + n, *writer))
+                let entry = set_state(AdminState::VARIANTS[*state], ms * 100 + n, *writer);
+                (target, Override { owner: has_owner.then(anyone), ..entry })
             })
             .collect();
         let mut rotated = entries.clone();

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 
 use super::with_names;
-use crate::admin::overrides::{OverrideList, OverrideSetting, network_text};
+use crate::admin::overrides::{OverrideEntry, OverrideList, OverrideSetting, network_text};
 use crate::status::{ClientList, list};
 use chinthe_core::OverrideTarget;
 
@@ -60,14 +60,15 @@ fn blocks(overrides: &OverrideList) -> Markup {
         div #blocks.wide tabindex="0" role="region" aria-label="Blocks" hidden[blocks.is_empty()] {
             table {
                 thead {
-                    tr { @for title in ["Blocked", "Service", "Until", "Reason", "Action"] { th scope="col" { (title) } } }
+                    tr { @for title in ["Blocked", "Service", "Until", "Owner", "Reason", "Action"] { th scope="col" { (title) } } }
                 }
                 tbody {
                     @for (network, service, entry) in &blocks {
-                        tr id=(format!("block-{}-{network}", service.unwrap_or("*"))) {
+                        tr id=(format!("block-{}-{network}{}", service.unwrap_or("*"), list("-", &entry.owner, ""))) {
                             th scope="row" { (network) }
-                            td { (service.map_or_else(|| all_services(&entry.target, overrides), str::to_owned)) }
+                            td { (service.map_or_else(|| all_services(entry, overrides), str::to_owned)) }
                             td data-label="Until" { (entry.expires.map_or_else(|| "no end".into(), |until| format!("{until:.0}"))) }
+                            td data-label="Owner" { (entry.owner.as_deref().unwrap_or("-")) }
                             td data-label="Reason" { (entry.reason.as_deref().unwrap_or("-")) }
                             td { (button("unblock", network, *service)) }
                         }
@@ -79,11 +80,12 @@ fn blocks(overrides: &OverrideList) -> Markup {
 }
 
 /// The services of a block for all services.
-fn all_services(block: &OverrideTarget, overrides: &OverrideList) -> String {
+fn all_services(block: &OverrideEntry, overrides: &OverrideList) -> String {
     let ended = overrides
         .entries
         .iter()
-        .filter_map(|entry| match (block, &entry.target) {
+        .filter(|entry| entry.owner == block.owner && entry.since >= block.since)
+        .filter_map(|entry| match (&block.target, &entry.target) {
             (
                 OverrideTarget::Client { network: own, .. },
                 OverrideTarget::Client { network, service },

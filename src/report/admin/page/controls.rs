@@ -1,6 +1,8 @@
 //! The buttons for operators. They need a script and the token, and are hidden until the operator
 //! enters it.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use maud::{Markup, html};
 
@@ -57,6 +59,8 @@ pub(super) fn pending(status: &Status, overrides: &OverrideList) -> Markup {
                 }
                 _ => None,
             });
+    // Several owners can drain one node.
+    let drains: BTreeMap<_, _> = drains.collect();
     let moves = status.vips.iter().filter_map(|vip| {
         let (node, _) = destination(vip, overrides)?;
         let goal = Goal::Moved {
@@ -67,7 +71,7 @@ pub(super) fn pending(status: &Status, overrides: &OverrideList) -> Markup {
     });
     html! {
         section #pending {
-            @for (id, goal) in drains.chain(moves) {
+            @for (id, goal) in drains.into_iter().chain(moves) {
                 @if let Some(delay) = goal.delay(status, status) { p.doubt id=(id) { (with_names(&delay.text)) } }
             }
         }
@@ -135,6 +139,7 @@ pub(super) fn dialog() -> Markup {
                 }
             }
             label { "Reason " input #confirm-reason type="text" maxlength=(MAX_OVERRIDE_TEXT) autocomplete="off"; }
+            label { input #confirm-force type="checkbox"; " Force: also against a refusal, or the overrides of other owners" }
             p.choice {
                 button #confirm-no type="button" { "Cancel" }
                 button #confirm-yes type="button" { "Confirm" }

@@ -219,6 +219,8 @@ function openDialog({ kind, name, service, state, nodes, moved, warning }) {
   // A forgotten move would surprise the next operator.
   byId('confirm-duration').value = state === 'move' ? '10m' : '';
   byId('confirm-reason').value = '';
+  byId('confirm-force').checked = false;
+  byId('confirm-force').parentElement.hidden = state === 'move';
   showDuration();
   byId('confirm').showModal();
 }
@@ -236,6 +238,7 @@ async function send({ kind, name, service, state }, node, duration) {
   else request.state = state;
   if (duration) request.for = duration;
   request.reason = byId('confirm-reason').value;
+  if (byId('confirm-force').checked) request.force = true;
   const setting = kind === 'client' ? `${state}ed` : state !== 'move' ? state : node ? `holder ${node}` : 'automatic choice of the holder';
   awaited = null;
   showResult(`${name}: waiting for the nodes…`, 'doubt');

@@ -76,7 +76,7 @@ pub(super) fn overrides(status: &Status) -> Markup {
             div.wide tabindex="0" role="region" aria-label=(format!("Overrides from {}", entries[0].target)) {
                 table {
                     thead {
-                        tr { @for title in ["Target", "Setting", "Until", "By", "Reason"] { th scope="col" { (title) } } }
+                        tr { @for title in ["Target", "Setting", "Until", "Owner", "By", "Reason"] { th scope="col" { (title) } } }
                     }
                     tbody {
                         @for entry in entries {
@@ -84,6 +84,7 @@ pub(super) fn overrides(status: &Status) -> Markup {
                                 th scope="row" { (entry.target) }
                                 td { (entry.setting) }
                                 td data-label="Until" { (entry.until.map_or_else(|| "no end".into(), |until| format!("{until:.0}"))) }
+                                td data-label="Owner" { (or_dash(entry.owner.as_deref().unwrap_or_default())) }
                                 td data-label="By" { (entry.author.as_deref().unwrap_or("an operator")) " on " (entry.by) }
                                 td data-label="Reason" { (or_dash(entry.reason.as_deref().unwrap_or_default())) }
                             }

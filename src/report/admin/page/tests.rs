@@ -244,6 +244,7 @@ fn only_the_last_usable_backend_has_a_warning() {
 fn a_drained_node_that_keeps_its_vip_is_pending() {
     let mut status = status();
     let drain = OverrideEntry {
+        owner: None,
         close_after: None,
         target: OverrideTarget::Node { node: "ha1".into() },
         setting: OverrideSetting::State(crate::status::AdminState::Drain),
@@ -312,6 +313,7 @@ fn a_health_view_that_differs_from_the_cluster_is_marked() {
 fn each_override_has_its_author_and_its_reason_as_text() {
     let mut status = status();
     let entry = |number| crate::status::Override {
+        owner: None,
         is_block: false,
         target: format!("myweb/web{number}"),
         setting: "maint".into(),
@@ -415,6 +417,7 @@ fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
     );
     assert!(!page.contains("by an operator"), "{page}");
     let moved = OverrideEntry {
+        owner: None,
         close_after: None,
         target: OverrideTarget::Vip { vip: "vi_1".into() },
         setting: OverrideSetting::Holder(Some("ha2".into())),

@@ -99,7 +99,7 @@ impl Daemon for TestDaemon {
     fn set_override(
         &self,
         request: OverrideRequest,
-        _operator: String,
+        _operator: crate::admin::Operator,
     ) -> oneshot::Receiver<OverrideResult> {
         overrides::set(&request)
     }

@@ -274,7 +274,7 @@ problems! {
         "A node has refused its new configuration and uses the old one."
         => node::reload_refused;
     StateNotStored(directory: String, error: Option<String>) "state_not_stored" Degraded Gossiped after 0 s:
-        "A node can't store overrides and events, because its disk is full, slow or broken."
+        "A node can't store overrides and events, because its disk is full, slow or broken, or has the files of a later version."
         => storage::state_not_stored;
     ConfigurationDiffers(member: String, address: IpAddr, older: Option<String>) "configuration_differs" Degraded Kept after 5 s:
         "A node has another configuration."

@@ -18,6 +18,7 @@ const DRAIN: &str = r#"{"target":{"node":"ha1"},"state":"drain","for":"30m"}"#;
 pub(super) fn drained(node: &str) -> OverrideList {
     OverrideList {
         entries: vec![OverrideEntry {
+            owner: None,
             close_after: None,
             target: OverrideTarget::Node {
                 node: node.to_owned(),
@@ -41,6 +42,7 @@ pub(super) fn set(request: &OverrideRequest) -> oneshot::Receiver<OverrideResult
     let (sender, receiver) = oneshot::channel();
     let _ = match node.as_str() {
         "ha1" => sender.send(Ok(OverrideReply {
+            owner: None,
             ended: None,
             overrides: drained(node),
             warnings: Vec::new(),
@@ -277,6 +279,7 @@ fn a_client_that_never_completes_its_body_is_disconnected() {
 fn the_client_sends_its_token_and_reports_the_reason_of_a_refusal() {
     let server = with_token("client");
     let drain = |node: &str| OverrideRequest {
+        owner: None,
         close_after: None,
         force: false,
         reason: None,

@@ -1,0 +1,193 @@
+//! The commands of several owners, on `ha1` with a virtual clock.
+
+use super::client_orders::client;
+use super::*;
+use crate::AdminState::{Drain, Maint, Ready};
+use crate::{Caller, CommandRefusal, OverrideCommand, Owner};
+
+const HOUR: Duration = Duration::from_secs(3600);
+const SECOND: Duration = Duration::from_secs(1);
+
+fn node() -> TestNode {
+    TestNode::holding(settings(100, &["a", "b"], &[]))
+}
+
+fn in_web(backend: &str) -> OverrideTarget {
+    OverrideTarget::Backend {
+        service: "web".into(),
+        backend: backend.into(),
+    }
+}
+
+fn everywhere(backend: &str) -> OverrideTarget {
+    OverrideTarget::Everywhere {
+        backend: backend.into(),
+    }
+}
+
+fn command(label: &str, target: OverrideTarget, value: OverrideValue) -> OverrideCommand {
+    let (caller, label) = (Caller::Socket, label.into());
+    OverrideCommand::new(target, value, Owner { caller, label })
+}
+
+fn state(label: &str, target: OverrideTarget, state: AdminState) -> OverrideCommand {
+    command(label, target, OverrideValue::State(state))
+}
+
+fn block(label: &str, service: Option<&str>, is_blocked: bool) -> OverrideCommand {
+    command(label, client(service), OverrideValue::Blocked(is_blocked))
+}
+
+impl OverrideCommand {
+    fn lasting(mut self, duration: Duration) -> Self {
+        self.duration = Some(duration);
+        self
+    }
+
+    fn forced(mut self) -> Self {
+        self.force = true;
+        self
+    }
+}
+
+impl TestNode {
+    fn give(&mut self, command: &OverrideCommand) -> Result<(), CommandRefusal> {
+        for (target, entry) in self.core.plan_command(command, self.now, 1)? {
+            self.handle(Input::Command { target, entry });
+        }
+        Ok(())
+    }
+
+    fn state_of_a(&self) -> AdminState {
+        self.core.services()[0].backends()[0].admin_state()
+    }
+}
+
+#[test]
+fn a_backend_is_out_until_each_owner_has_ended_its_override() {
+    for (first, second) in [
+        (in_web("a"), everywhere("a")),
+        (everywhere("a"), in_web("a")),
+    ] {
+        let mut node = node();
+        node.give(&state("alice", first.clone(), Maint)).unwrap();
+        node.give(&state("ci", second.clone(), Drain)).unwrap();
+        assert_eq!(node.state_of_a(), Maint);
+        node.give(&state("ci", second.clone(), Ready)).unwrap();
+        assert_eq!(node.state_of_a(), Maint);
+        let again = node.give(&state("ci", second.clone(), Ready));
+        assert!(matches!(again, Err(CommandRefusal::OnlyOtherOwners(others)) if others.len() == 1));
+        let mut by_token = state("alice", first.clone(), Ready);
+        by_token.owner.caller = Caller::Token;
+        assert!(node.give(&by_token).is_err());
+        node.give(&state("alice", second, Ready)).unwrap();
+        assert_eq!(node.state_of_a(), Ready);
+        assert_eq!(node.give(&state("ci", first, Ready)), Ok(()));
+    }
+}
+
+#[test]
+fn force_ends_the_overrides_of_all_owners_and_any_owner_ends_one_without_an_owner() {
+    let mut node = node();
+    let stamp = node.core.overrides().next_stamp(1, MemberId(2));
+    let entry = Override::new(OverrideValue::State(Maint), stamp);
+    let target = in_web("a");
+    node.handle(Input::Override { target, entry });
+    node.give(&state("alice", in_web("a"), Drain)).unwrap();
+    node.give(&state("bob", everywhere("a"), Drain)).unwrap();
+    assert_eq!(node.state_of_a(), Maint);
+    node.give(&state("ci", in_web("a"), Ready)).unwrap();
+    assert_eq!(node.state_of_a(), Drain);
+    node.give(&state("ci", in_web("a"), Ready).forced())
+        .unwrap();
+    assert_eq!(node.state_of_a(), Ready);
+}
+
+#[test]
+fn an_owner_needs_force_to_shorten_its_override_or_to_turn_its_maintenance_into_a_drain() {
+    for first in [in_web("a"), everywhere("a")] {
+        for second in [in_web("a"), everywhere("a")] {
+            let mut node = node();
+            let maint = state("ci", second.clone(), Maint);
+            node.give(&state("ci", first.clone(), Maint).lasting(HOUR))
+                .unwrap();
+            let shorter = node.give(&maint.clone().lasting(SECOND));
+            assert!(matches!(shorter, Err(CommandRefusal::Shortens(_))));
+            let weaker = node.give(&state("ci", second, Drain));
+            assert!(matches!(weaker, Err(CommandRefusal::EndsMaintenance(_))));
+            node.give(&maint.clone().lasting(HOUR)).unwrap();
+            node.give(&maint).unwrap();
+            assert!(node.give(&maint.clone().lasting(HOUR)).is_err());
+            node.give(&maint.lasting(SECOND).forced()).unwrap();
+            node.run_for(2 * SECOND);
+            assert_eq!(node.state_of_a(), Ready);
+        }
+    }
+}
+
+#[test]
+fn the_last_weight_wins_whatever_its_owner() {
+    let mut node = node();
+    let weight = |label, weight| command(label, in_web("a"), OverrideValue::Weight(weight));
+    node.give(&weight("alice", Some(5)).lasting(HOUR)).unwrap();
+    node.give(&weight("bob", Some(7)).lasting(SECOND)).unwrap();
+    assert_eq!(node.core.services()[0].backends()[0].weight(), 7);
+    node.give(&weight("ci", None)).unwrap();
+    assert!(
+        node.core
+            .overrides()
+            .iter()
+            .all(|(_, one)| one.value.is_default())
+    );
+}
+
+#[test]
+fn an_exception_and_an_end_apply_only_to_the_blocks_of_their_owner() {
+    let mut node = node();
+    for (label, service, blocked, expected) in [
+        ("a", Some("web"), true, [true, false]),
+        ("a", None, false, [false, false]),
+        ("a", Some("unknown"), true, [false, false]),
+        ("a", None, true, [true, true]),
+        ("a", Some("web"), false, [false, true]),
+        ("a", None, true, [true, true]),
+        ("b", None, true, [true, true]),
+        ("b", Some("web"), false, [true, true]),
+        ("a", None, false, [false, true]),
+        ("b", None, false, [false, false]),
+    ] {
+        node.give(&block(label, service, blocked)).unwrap();
+        assert_eq!(node.is_blocked(), expected, "{label} {service:?} {blocked}");
+    }
+}
+
+#[test]
+fn a_block_in_one_service_outlasts_a_later_one_in_all() {
+    let mut node = node();
+    node.give(&block("a", Some("web"), true).lasting(HOUR))
+        .unwrap();
+    node.give(&block("a", None, true).lasting(SECOND)).unwrap();
+    node.run_for(2 * SECOND);
+    assert_eq!(node.is_blocked(), [true, false]);
+}
+
+#[test]
+fn a_block_that_is_wider_than_16_bits_or_32_for_ipv6_needs_force() {
+    for (network, is_wide) in [
+        ("10.0.0.0/16", false),
+        ("10.0.0.0/15", true),
+        ("2001:db8::/32", false),
+        ("2001:db8::/31", true),
+    ] {
+        let (mut node, mut wide) = (node(), block("a", None, true));
+        wide.target = OverrideTarget::Client {
+            network: network.parse().unwrap(),
+            service: None,
+        };
+        assert_eq!(node.give(&wide).is_err(), is_wide, "{network}");
+        node.give(&wide.clone().forced()).unwrap();
+        wide.values = vec![OverrideValue::Blocked(false)];
+        node.give(&wide).unwrap();
+        assert_eq!(node.is_blocked(), [false; 2]);
+    }
+}

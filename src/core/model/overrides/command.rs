@@ -1,0 +1,180 @@
+//! An operator's command, and the entries that it adds to the table of overrides.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ipnet::IpNet;
+
+use super::{AdminState, Override, OverrideStamp, OverrideTarget, OverrideValue, Overrides, Owner};
+use crate::model::{Settings, Time};
+
+/// An entry of the table, with its target.
+pub type TargetedOverride = (OverrideTarget, Override);
+
+/// A command such as `drain`, `ready` or `block`, whose target exists.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OverrideCommand {
+    /// The backend, node, VIP or client.
+    pub target: OverrideTarget,
+    /// At most one of each kind. All of them are set, or none.
+    pub values: Vec<OverrideValue>,
+    /// The owner that gives the command.
+    pub owner: Owner,
+    /// `--for`
+    pub duration: Option<Duration>,
+    /// `--close-after`
+    pub close_after: Option<Duration>,
+    /// `--force`
+    pub force: bool,
+    /// The operator, for [`Override::author`].
+    pub author: String,
+    /// `--reason`, or empty.
+    pub reason: String,
+}
+
+/// Why a command changes nothing. `--force` overcomes each reason but the first.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CommandRefusal {
+    /// More than [`MAX_OVERRIDES`](super::MAX_OVERRIDES) would apply.
+    TooMany,
+    /// The command would replace this override by one that ends sooner.
+    Shortens(Box<TargetedOverride>),
+    /// The command would replace this maintenance by a drain.
+    EndsMaintenance(Box<TargetedOverride>),
+    /// The command would end no override, and these of other owners apply.
+    OnlyOtherOwners(Vec<TargetedOverride>),
+    /// The blocked network has a shorter prefix than this.
+    WideBlock(u8),
+}
+
+/// The shortest prefix of a block without `--force`. A shorter one is usually a typing error.
+const fn shortest_prefix(network: IpNet) -> u8 {
+    match network {
+        IpNet::V4(_) => 16,
+        IpNet::V6(_) => 32,
+    }
+}
+
+impl OverrideCommand {
+    /// A command without an end, an author or a reason.
+    pub fn new(target: OverrideTarget, value: OverrideValue, owner: Owner) -> Self {
+        Self {
+            target,
+            values: vec![value],
+            owner,
+            duration: None,
+            close_after: None,
+            force: false,
+            author: String::new(),
+            reason: String::new(),
+        }
+    }
+
+    /// The entries that carry the command out on the node with these `settings`, in the order of their stamps.
+    /// `wall_clock` is the same moment as `now`, in milliseconds since the Unix epoch.
+    pub(crate) fn plan(
+        &self,
+        table: &Overrides,
+        settings: &Settings,
+        now: Time,
+        wall_clock: u64,
+    ) -> Result<Vec<TargetedOverride>, CommandRefusal> {
+        if !table.has_room_for(&self.target, &self.values, &self.owner, now) {
+            return Err(CommandRefusal::TooMany);
+        }
+        let (mut changes, writer) = (Vec::new(), settings.me);
+        for &value in &self.values {
+            let owner = value.kind().has_owner().then_some(&self.owner);
+            let applying = table.applying_in(&settings.services, &self.target, value.kind(), now);
+            if !value.is_default() {
+                self.check_replacement(applying, value, owner, now)?;
+            } else if owner.is_some() {
+                let ends = self.further_ends(applying)?.into_iter();
+                changes.extend(ends.map(|(target, owner)| (target, owner, value)));
+            }
+            changes.push((&self.target, owner, value));
+        }
+        let first = table.next_stamp(wall_clock, writer).milliseconds;
+        let entry =
+            |((target, owner, value), milliseconds): ((&OverrideTarget, Option<&Owner>, _), _)| {
+                let stamp = OverrideStamp {
+                    milliseconds,
+                    writer,
+                };
+                let entry = Override {
+                    owner: owner.cloned(),
+                    expires_unix_ms: (self.duration)
+                        .map(|duration| wall_clock.saturating_add(duration.as_millis() as u64)),
+                    expires_at: self.duration.map(|duration| now + duration),
+                    author: self.author.clone(),
+                    reason: self.reason.clone(),
+                    close_after: (self.close_after)
+                        .filter(|_| matches!(value, OverrideValue::State(_))),
+                    ..Override::new(value, stamp)
+                };
+                (target.clone(), entry)
+            };
+        Ok(changes.into_iter().zip(first..).map(entry).collect())
+    }
+
+    fn check_replacement(
+        &self,
+        mut replaced: Vec<(&OverrideTarget, &Override)>,
+        value: OverrideValue,
+        owner: Option<&Owner>,
+        now: Time,
+    ) -> Result<(), CommandRefusal> {
+        if self.force {
+            return Ok(());
+        }
+        if let OverrideTarget::Client { network, .. } = self.target
+            && network.prefix_len() < shortest_prefix(network)
+        {
+            return Err(CommandRefusal::WideBlock(shortest_prefix(network)));
+        }
+        // A block in all services and one in a single service don't replace each other.
+        replaced.retain(|(target, entry)| {
+            entry.owner.as_ref() == owner && (!target.is_client() || **target == self.target)
+        });
+        for (target, entry) in replaced {
+            let found = || Box::new((target.clone(), entry.clone()));
+            // A timed weight or move gives way to each later one.
+            let ends_later = |duration: Duration| match entry.expires_at {
+                Some(at) => owner.is_some() && at > now + duration,
+                None => true,
+            };
+            if self.duration.is_some_and(ends_later) {
+                return Err(CommandRefusal::Shortens(found()));
+            }
+            if entry.value == OverrideValue::State(AdminState::Maint) && value != entry.value {
+                return Err(CommandRefusal::EndsMaintenance(found()));
+            }
+        }
+        Ok(())
+    }
+
+    /// The targets and owners for which `ready` or `unblock` writes an end, besides its own ones.
+    fn further_ends<'a>(
+        &'a self,
+        applying: Vec<(&'a OverrideTarget, &'a Override)>,
+    ) -> Result<BTreeSet<(&'a OverrideTarget, Option<&'a Owner>)>, CommandRefusal> {
+        let (ended, others): (Vec<_>, Vec<_>) = applying.into_iter().partition(|(_, entry)| {
+            self.force || (entry.owner.as_ref()).is_none_or(|owner| *owner == self.owner)
+        });
+        if ended.is_empty() && !others.is_empty() {
+            let copies = others
+                .into_iter()
+                .map(|(at, one)| (at.clone(), one.clone()));
+            return Err(CommandRefusal::OnlyOtherOwners(copies.collect()));
+        }
+        let ends = ended.into_iter().map(|(target, entry)| {
+            // No entry for all services replaces a block in a single one, so that needs its own end.
+            let needs_own_end = target.is_client() && self.target.includes(target);
+            let target = if needs_own_end { target } else { &self.target };
+            (target, entry.owner.as_ref())
+        });
+        let mut ends: BTreeSet<_> = ends.collect();
+        ends.remove(&(&self.target, Some(&self.owner)));
+        Ok(ends)
+    }
+}

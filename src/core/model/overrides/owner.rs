@@ -1,0 +1,42 @@
+//! The owner of a drain, a maintenance or a block.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The longest label of an owner, in bytes of UTF-8.
+pub const MAX_OWNER_LABEL: usize = 64;
+
+/// How a node has verified the sender of a command.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Caller {
+    /// The sender may open the admin socket of a node.
+    Socket,
+    /// The sender has the token of `admin.token_file`.
+    Token,
+}
+
+/// The person or program that has set an override. An owner is the same on all nodes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Owner {
+    /// The verified part. The same label of another caller is another owner.
+    pub caller: Caller,
+    /// The name that the caller has chosen. Empty if there is none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub label: String,
+}
+
+/// Such as `socket:alice`, or `token` without a label.
+impl fmt::Display for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.caller {
+            Caller::Socket => "socket",
+            Caller::Token => "token",
+        })?;
+        if self.label.is_empty() {
+            return Ok(());
+        }
+        write!(f, ":{}", self.label)
+    }
+}

@@ -1,0 +1,323 @@
+//! Several owners give commands on all nodes, also at the same moment, amid partitions, restarts, wrong
+//! clocks, upgrades and reloads. When the nodes have met, exactly the accepted and unended commands apply.
+//!
+//! `SIM_OWNER_SEEDS=2000 cargo test --test sim owners` runs that many seeds.
+
+use std::time::Duration;
+
+use chinthe_core::{
+    AdminState, Caller, Core, OverrideCommand, OverrideTarget, OverrideValue, Owner, Time,
+};
+
+use crate::sweep::{from_environment, on_all_processors};
+use crate::world::World;
+use crate::world::faults::Fault;
+use crate::world::machine::{Common, Node, SERVICE, backend_name, node_name};
+use crate::world::random::Random;
+use crate::world::trace::Trace;
+
+const BACKENDS: usize = 3;
+const OWNERS: [(Caller, &str); 3] = [
+    (Caller::Socket, "alice"),
+    (Caller::Token, "alice"),
+    (Caller::Token, ""),
+];
+const STEP: Duration = Duration::from_millis(50);
+/// In this time nodes find or lose each other, and the short overrides end.
+const MEETING: Duration = Duration::from_secs(6);
+/// The durations of `--for`. Only the short one ends within a run.
+const DURATIONS: [Option<Duration>; 4] = [
+    None,
+    Some(Duration::from_secs(2)),
+    Some(Duration::from_secs(3600)),
+    Some(Duration::from_secs(8 * 3600)),
+];
+/// How far a wrong clock is off, in milliseconds.
+const CLOCK_ERROR: i64 = 2 * 3600 * 1000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Subject {
+    Backend(usize),
+    Client,
+    FirstNode,
+}
+
+/// A command that has succeeded in taking its subject out, and that no later one has ended.
+#[derive(Debug)]
+struct Claim {
+    subject: Subject,
+    command: OverrideCommand,
+    ends_at: Option<Time>,
+}
+
+struct Run {
+    world: World,
+    random: Random,
+    claims: Vec<Claim>,
+    /// During a partition, the machine of each owner.
+    homes: Option<Vec<usize>>,
+}
+
+/// A block counts as a drain of its client.
+fn state_of(command: &OverrideCommand) -> AdminState {
+    match command.values[0] {
+        OverrideValue::State(state) => state,
+        OverrideValue::Blocked(true) => AdminState::Drain,
+        _ => AdminState::Ready,
+    }
+}
+
+impl Run {
+    fn new(seed: u64) -> Self {
+        let mut random = Random::new(seed);
+        let count = 2 + random.below(3);
+        let interval = Duration::from_millis(200);
+        let common = Common {
+            gossip: Some(interval),
+            hang_timeout: Duration::from_secs(1),
+            backends: BACKENDS,
+            check_interval: Some(Duration::from_secs(2)),
+            ..Common::plain(interval)
+        };
+        let nodes: Vec<_> = (0..count).map(|n| Node::plain(100 + n as u8)).collect();
+        let mut world = World::new(seed, &nodes, &common, &vec![0; count], Trace::silent());
+        (0..count).for_each(|index| world.inject(&Fault::Start(index)));
+        Self {
+            world,
+            random,
+            claims: Vec::new(),
+            homes: None,
+        }
+    }
+
+    fn core(&self, index: usize) -> &Core {
+        let daemon = self.world.machines[index].daemon.as_ref();
+        &daemon.expect("it runs").core
+    }
+
+    fn draw_command(&mut self, owner: usize) -> (Subject, OverrideCommand) {
+        let states = [AdminState::Ready, AdminState::Drain, AdminState::Maint];
+        let mut value = OverrideValue::State(self.random.pick(&states));
+        let number = self.random.below(BACKENDS);
+        let (service, backend) = (String::from(SERVICE), backend_name(number));
+        let (subject, target) = match self.random.below(6) {
+            0 => (
+                Subject::FirstNode,
+                OverrideTarget::Node { node: node_name(0) },
+            ),
+            1 => {
+                value = OverrideValue::Blocked(!value.is_default());
+                let target = OverrideTarget::Client {
+                    network: "192.0.2.7/32".parse().expect("a network"),
+                    service: (!value.is_default() && self.random.coin()).then_some(service),
+                };
+                (Subject::Client, target)
+            }
+            2 => (
+                Subject::Backend(number),
+                OverrideTarget::Everywhere { backend },
+            ),
+            _ => (
+                Subject::Backend(number),
+                OverrideTarget::Backend { service, backend },
+            ),
+        };
+        let (caller, label) = OWNERS[owner].clone();
+        let label = label.into();
+        let mut command = OverrideCommand::new(target, value, Owner { caller, label });
+        command.duration = self.random.pick(&DURATIONS).filter(|_| !value.is_default());
+        (subject, command)
+    }
+
+    /// Some owners give one command each at the same moment, and wait for the replies.
+    fn give_commands(&mut self) -> Result<(), String> {
+        let count = self.world.machines.len();
+        // What a forced command ends depends on its order among others, and on what its node has got.
+        let force = self.homes.is_none() && self.random.per_mille(150);
+        let owners = if force {
+            1
+        } else {
+            1 + self.random.below(OWNERS.len())
+        };
+        let first = self.random.below(OWNERS.len());
+        let mut given = Vec::new();
+        for owner in (first..first + owners).map(|owner| owner % OWNERS.len()) {
+            let (subject, mut command) = self.draw_command(owner);
+            command.force = force;
+            let anywhere = self.random.below(count);
+            let machine = self.homes.as_ref().map_or(anywhere, |homes| homes[owner]);
+            self.world.give_command(machine, command.clone());
+            given.push((subject, command));
+        }
+        let accepted = self.await_replies()?;
+        for (subject, command) in &given {
+            if !accepted.contains(command) && !self.may_refuse(*subject, command, &given) {
+                return Err(format!("{command:?} is refused beside {:?}", self.claims));
+            }
+        }
+        for (subject, command) in given {
+            if accepted.contains(&command) {
+                self.record_success(subject, command);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the commands that have succeeded.
+    fn await_replies(&mut self) -> Result<Vec<OverrideCommand>, String> {
+        let late_at = self.world.now + Duration::from_secs(15);
+        let is_busy = |world: &World, index: usize| {
+            let daemon = world.machines[index].daemon.as_ref().expect("it runs");
+            !daemon.waiting.is_empty() || world.awaits_confirmation(index)
+        };
+        while (0..self.world.machines.len()).any(|index| is_busy(&self.world, index)) {
+            if self.world.now >= late_at {
+                return Err("a command gets no reply".into());
+            }
+            self.world.run_to(self.world.now + STEP);
+        }
+        let daemons = self
+            .world
+            .machines
+            .iter_mut()
+            .flat_map(|one| &mut one.daemon);
+        let judged = daemons.flat_map(|daemon| {
+            // A node that returns later doesn't confirm a command that has had its reply.
+            daemon.command = None;
+            std::mem::take(&mut daemon.judged)
+        });
+        Ok(judged
+            .filter_map(|(command, result)| result.is_ok().then_some(command))
+            .collect())
+    }
+
+    /// Whether there can be a reason to refuse a command. Others were `given` at the same moment.
+    fn may_refuse(
+        &self,
+        subject: Subject,
+        command: &OverrideCommand,
+        given: &[(Subject, OverrideCommand)],
+    ) -> bool {
+        let earlier = self
+            .claims
+            .iter()
+            .map(|claim| (claim.subject, &claim.command));
+        let others = given.iter().filter(|(_, other)| other != command);
+        let mut rivals = earlier.chain(others.map(|(subject, other)| (*subject, other)));
+        let is_end = state_of(command) == AdminState::Ready;
+        let is_reason = |(of, other): (Subject, &OverrideCommand)| {
+            of == subject && (other.owner != command.owner) == is_end
+        };
+        // One side of a partition may have an override that the other side has ended.
+        !command.force && (self.homes.is_some() || rivals.any(is_reason))
+    }
+
+    /// Only an end and `--force` take anything away.
+    fn record_success(&mut self, subject: Subject, command: OverrideCommand) {
+        let is_end = state_of(&command) == AdminState::Ready;
+        self.claims.retain(|claim| {
+            let is_own = claim.command.owner == command.owner;
+            let is_ended = if is_end {
+                is_own || command.force
+            } else {
+                let is_same = subject != Subject::Client || claim.command.target == command.target;
+                is_own && command.force && is_same
+            };
+            claim.subject != subject || !is_ended
+        });
+        if !is_end {
+            let ends_at = command.duration.map(|duration| self.world.now + duration);
+            self.claims.push(Claim {
+                subject,
+                command,
+                ends_at,
+            });
+        }
+    }
+
+    fn expected(&self, subject: Subject) -> AdminState {
+        let lasting = self.claims.iter().filter(|claim| {
+            claim.subject == subject && claim.ends_at.is_none_or(|at| self.world.now < at)
+        });
+        let states = lasting.map(|claim| state_of(&claim.command));
+        states.max().unwrap_or_default()
+    }
+
+    /// Lets the nodes meet, and compares what each one does with the accepted commands.
+    fn meet(&mut self) -> Result<(), String> {
+        self.world.run_to(self.world.now + MEETING);
+        for index in 0..self.world.machines.len() {
+            let core = self.core(index);
+            let backends = core.services()[0].backends().iter().enumerate();
+            let mut found: Vec<_> = backends
+                .map(|(number, one)| (Subject::Backend(number), one.admin_state()))
+                .collect();
+            let is_blocked = !core.services().client_orders().blocks.is_empty();
+            let client = is_blocked.then_some(AdminState::Drain).unwrap_or_default();
+            let node = (core.overrides()).node_state(&node_name(0), self.world.local(index));
+            found.extend([(Subject::Client, client), (Subject::FirstNode, node)]);
+            if let Some(wrong) = found
+                .iter()
+                .find(|(one, state)| self.expected(*one) != *state)
+            {
+                return Err(format!(
+                    "n{} has {wrong:?} after {:?}",
+                    index + 1,
+                    self.claims
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn give_commands_in_partition(&mut self) -> Result<(), String> {
+        let count = self.world.machines.len();
+        // Each client has a side, too.
+        let sides = (0..self.world.network.stations)
+            .map(|_| self.random.below(2) as u8)
+            .collect();
+        self.world.inject_for(&Fault::Partition(sides), MEETING);
+        self.homes = Some(OWNERS.iter().map(|_| self.random.below(count)).collect());
+        (0..3).try_for_each(|_| self.give_commands())?;
+        self.homes = None;
+        self.world.network.heal(self.world.now);
+        Ok(())
+    }
+
+    fn reboot_with_wrong_clock(&mut self, index: usize) {
+        self.world.write_disk(index);
+        self.world.inject_for(&Fault::PowerOff(index), STEP * 10);
+        self.world.machines[index].wall_clock_ahead =
+            self.random.pick(&[-CLOCK_ERROR, 0, CLOCK_ERROR]);
+        self.world.inject(&Fault::Start(index));
+    }
+
+    fn play(mut self) -> Result<(), String> {
+        self.meet()?;
+        for _ in 0..5 {
+            (0..4).try_for_each(|_| self.give_commands())?;
+            let index = self.random.below(self.world.machines.len());
+            match self.random.below(4) {
+                0 => self.give_commands_in_partition()?,
+                1 => self.reboot_with_wrong_clock(index),
+                2 => self.world.inject(&Fault::Upgrade(index)),
+                _ => self.world.inject(&Fault::Reload(index)),
+            }
+            self.meet()?;
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn when_the_nodes_have_met_exactly_the_accepted_and_unended_commands_apply() {
+    let seeds: Vec<u64> = (0..from_environment("SIM_OWNER_SEEDS").unwrap_or(100)).collect();
+    let results = on_all_processors(&seeds, |seed| Some((*seed, Run::new(*seed).play().err()?)));
+    let failures: Vec<_> = results.into_iter().flatten().collect();
+    let first = &failures[..failures.len().min(3)];
+    assert!(
+        failures.is_empty(),
+        "{} seeds failed: {first:#?}",
+        failures.len()
+    );
+}
