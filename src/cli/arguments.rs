@@ -175,6 +175,7 @@ A backend: open connections and health checks continue. `--wait` counts the conn
 A node: other nodes take over its VIPs, and the command returns when they have. It prints how many connections \
 continue on the drained node: those of services and at `local_ports`, for 5 minutes or their `drain_timeout`. The node holds no VIP, but continues to check the backends and to vote.
 
+A backend needs `--force` if its service would have fewer usable servers than `min_backends`, by default one of several.
 `chinthe ready` ends it.
 Exit status: 0 done; 1 refused, a node has not confirmed the drain, or a VIP has not moved. Unless it was refused, the drain stays.
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::ask::{
     Answer, Answers, AskId, Asker, Header, Outbox, Question, QuestionId, Responder, Subject,
 };
-use crate::overrides::{Confirmations, OverrideTable};
+use crate::overrides::{Confirmations, OverrideTable, Turn, TurnRequest};
 use crate::peer::{Peer, Peers};
 use crate::publish::{Pair, keys};
 use crate::replicate::{Replica, Table};
@@ -23,6 +23,8 @@ pub struct NodeState {
     pub overrides: Arc<Overrides>,
     /// The latest command that an operator has given on this daemon.
     pub command: Option<OverrideStamp>,
+    /// Set while commands wait for the turn.
+    pub turn: Option<TurnRequest>,
 }
 
 /// What the endpoint has learned, for [`ClusterView::handle_news`](crate::ClusterView::handle_news).
@@ -40,6 +42,8 @@ pub(crate) struct Agreement {
     pub(crate) covered: BTreeSet<MemberId>,
     /// The latest command of this daemon that each node has confirmed.
     pub(crate) confirmed: BTreeMap<MemberId, OverrideStamp>,
+    /// The request that has the turn.
+    pub(crate) turn: Option<TurnRequest>,
     /// The tables that should have become equal long ago.
     pub(crate) differing: BTreeSet<(MemberId, Subject)>,
 }
@@ -72,6 +76,7 @@ pub struct Endpoint<E> {
     overrides: Replica<OverrideTable>,
     events: Replica<E>,
     confirmations: Confirmations,
+    turn: Turn,
     /// As last reported.
     agreement: Agreement,
     outbox: Outbox,
@@ -89,6 +94,7 @@ impl<E: Table> Endpoint<E> {
             overrides: Replica::new(Subject::Overrides, OverrideTable::default()),
             events: Replica::new(Subject::Events, events),
             confirmations: Confirmations::default(),
+            turn: Turn::default(),
             agreement: Agreement::default(),
             outbox: Outbox::default(),
             actions: VecDeque::new(),
@@ -101,6 +107,7 @@ impl<E: Table> Endpoint<E> {
     pub fn update(&mut self, state: NodeState, now: Time) {
         self.peers = state.peers;
         self.overrides.table.replace(&state.overrides);
+        self.turn.update(state.turn, state.command);
         if let Some(stamp) = state.command {
             self.confirmations.set_command(stamp, now);
         }
@@ -170,8 +177,11 @@ impl<E: Table> Endpoint<E> {
         match subject {
             Subject::Overrides => self.answer(id, self.overrides.rows_for(body, now), now),
             Subject::Events => self.answer(id, self.events.rows_for(body, now), now),
-            // The answer depends on a fetch from the asker, which this node has to know for that.
-            Subject::Confirmation if !self.peers.contains_key(&id.from) => self.postpone(id),
+            // Both need a question back to the asker, which this node has to know for that.
+            Subject::Confirmation | Subject::Turn if !self.peers.contains_key(&id.from) => {
+                self.postpone(id)
+            }
+            Subject::Turn => self.turn.handle_question(id, body),
             Subject::Confirmation => {
                 if self
                     .confirmations
@@ -205,6 +215,7 @@ impl<E: Table> Endpoint<E> {
         loop {
             self.replicate(now);
             self.confirm(now);
+            self.take_turns(now);
             self.asker.send_requests(&self.peers, &mut self.outbox, now);
             let Some((id, subject, answers)) = self.asker.take_finished() else {
                 break;
@@ -250,6 +261,14 @@ impl<E: Table> Endpoint<E> {
         }
     }
 
+    fn take_turns(&mut self, now: Time) {
+        for (id, answer) in self.turn.take_answers() {
+            self.answer(id, answer, now);
+        }
+        let history = self.overrides.table.history();
+        self.turn.ask(&self.peers, history, &mut self.asker, now);
+    }
+
     fn handle_answers(&mut self, id: AskId, subject: Subject, answers: Answers<Answer>, now: Time) {
         let answers = answers.into_iter();
         match subject {
@@ -261,6 +280,14 @@ impl<E: Table> Endpoint<E> {
             }
             Subject::Confirmation => {
                 answers.for_each(|(node, one)| self.confirmations.end_question(node, one.is_ok()));
+            }
+            Subject::Turn => {
+                for (node, result) in answers {
+                    let command = self.turn.end_question(id, node, result);
+                    if command.is_some_and(|one| !self.overrides.table.history().has_seen(one)) {
+                        self.overrides.expect_rows(node, true);
+                    }
+                }
             }
             Subject::Clients | Subject::Reload => {
                 let answers = answers.map(|(node, answer)| (node, answer.map(|one| one.bytes)));
@@ -287,6 +314,7 @@ impl<E: Table> Endpoint<E> {
         let agreement = Agreement {
             covered: self.overrides.covered_nodes().collect(),
             confirmed: self.confirmations.confirmed.clone(),
+            turn: self.turn.held(),
             differing,
         };
         let inputs = std::mem::take(&mut self.overrides.table.inputs);

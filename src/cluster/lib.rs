@@ -23,7 +23,7 @@
 //! | `peer` | [`Peer`]: another running node, and whether it can be asked |
 //! | `ask` | questions and answers, with pages and repetition |
 //! | `replicate` | the trait [`Table`], and when a node fetches rows from another |
-//! | `overrides` | the overrides as a table, and the confirmation of a command |
+//! | `overrides` | the overrides as a table, and the turn and the confirmation of a command |
 //! | `endpoint` | [`Endpoint`], which joins the last three |
 //! | `view` | [`ClusterView`], which turns values and news into inputs for the core |
 
@@ -46,7 +46,9 @@ mod tests;
 
 pub use self::ask::{Answers, AskId, NoAnswer, Question, QuestionId, Subject};
 pub use self::endpoint::{Action, Endpoint, News, NodeState};
-pub use self::overrides::{CONFIRMATION_TIMEOUT, is_valid_history, is_valid_override};
+pub use self::overrides::{
+    CONFIRMATION_TIMEOUT, TURN_TIMEOUT, TurnRequest, is_valid_history, is_valid_override,
+};
 pub use self::peer::{Peer, Peers};
 pub use self::replicate::{Merged, Table};
 pub use self::view::ClusterView;

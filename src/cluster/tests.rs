@@ -481,6 +481,82 @@ fn a_command_reaches_a_node_through_a_third_one_and_counts_as_confirmed() {
     assert!(time < SECOND && cluster.count_overrides(2) == 1, "{time:?}");
 }
 
+impl Cluster {
+    fn request_turn(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
+        node.view.request_turn(&node.core);
+    }
+
+    fn nodes_with_turn(&self) -> Vec<usize> {
+        let all = 0..self.nodes.len();
+        all.filter(|one| self.nodes[*one].view.has_turn()).collect()
+    }
+}
+
+#[test]
+fn each_node_gets_the_turn_alone_despite_lost_and_repeated_messages() {
+    let mut cluster = Cluster::new(3, 3);
+    cluster.copies = |number, _, _| number * 7 % 11 % 3;
+    (0..3).for_each(|index| cluster.request_turn(index));
+    let mut turns = [0; 3];
+    for _ in 0..9 {
+        cluster.run_until(|cluster| !cluster.nodes_with_turn().is_empty());
+        cluster.run(SECOND);
+        let [index] = cluster.nodes_with_turn()[..] else {
+            panic!("{:?}", cluster.nodes_with_turn());
+        };
+        turns[index] += 1;
+        cluster.nodes[index].view.end_turn();
+        cluster.request_turn(index);
+    }
+    assert_eq!(turns, [3; 3]);
+}
+
+#[test]
+fn a_node_gets_the_turn_only_with_the_commands_of_the_previous_one() {
+    let mut cluster = Cluster::new(2, 2);
+    cluster.request_turn(0);
+    cluster.run_until(|cluster| cluster.nodes_with_turn() == [0]);
+    cluster.copies =
+        |_, _, message| usize::from(!message.windows(7).any(|part| part == b"buckets"));
+    cluster.request_turn(1);
+    cluster.block(1, None);
+    cluster.nodes[0].view.end_turn();
+    cluster.run(SECOND);
+    assert!(cluster.nodes_with_turn().is_empty());
+    cluster.copies = |_, _, _| 1;
+    cluster.run_until(|cluster| cluster.nodes_with_turn() == [1]);
+    assert_eq!(cluster.count_overrides(1), 1);
+}
+
+#[test]
+fn a_new_daemon_does_not_share_the_turn_with_a_node_that_the_old_one_has_permitted() {
+    let mut cluster = Cluster::new(3, 3);
+    for _ in 0..3 {
+        cluster.nodes[2].view.end_turn();
+        cluster.request_turn(2);
+        cluster.run_until(|cluster| cluster.nodes_with_turn() == [2]);
+    }
+    cluster.request_turn(1);
+    cluster.run(SECOND);
+    let (node, now) = (&mut cluster.nodes[0], cluster.now);
+    node.endpoint = Endpoint::new(NodeState::default(), Numbers::default(), 1 << 20, now);
+    cluster.request_turn(0);
+    cluster.run(SECOND);
+    cluster.nodes[2].view.end_turn();
+    cluster.run(SECOND);
+    assert_eq!(cluster.nodes_with_turn().len(), 1);
+}
+
+#[test]
+fn a_silent_node_delays_a_turn_but_does_not_prevent_it() {
+    let mut cluster = Cluster::new(2, 2);
+    cluster.copies = |_, _, _| 0;
+    cluster.request_turn(0);
+    let time = cluster.run_until(|cluster| cluster.nodes_with_turn() == [0]);
+    assert!((2 * SECOND..TURN_TIMEOUT).contains(&time), "{time:?}");
+}
+
 #[test]
 fn a_timed_override_ends_at_the_same_time_on_a_node_that_gets_it_late_and_slowly() {
     let mut cluster = Cluster::new(2, 1);

@@ -511,6 +511,8 @@ settings! {
         "The number of open connections to this service that one IPv4 address or one IPv6 /64 network may have. Further ones are reset. Default: no limit.";
     SERVICE_MAX_RATE_PER_SOURCE: Option<usize> = "service.max_rate_per_source", CONNECTIONS, Commented("50"), Reload,
         "The number of new client connections per second from one IPv4 address or one IPv6 /64 network. Further ones are refused.";
+    SERVICE_MIN_BACKENDS: Option<usize> = "service.min_backends", Kind::Integer(0, 10_000), Commented("2"), Reload,
+        "The number of usable servers that `drain`, `maint` and `weight 0` have to leave, unless they have `--force`. Each address of a backend's host name is a server. Default: 1 if the service has more than one server, otherwise 0.";
     SERVICE_WHEN_BACKEND_DOWN: OpenConnections = "service.when_backend_down", Kind::Word(OpenConnections::WORDS), Default("\"keep\""), Reload,
         "What happens to open connections when their backend goes down or into maintenance, or when a reload or a DNS lookup removes its address. keep: they continue as long as they can. close: they are closed, for databases whose primary changes.";
     SERVICE_WHEN_BACKEND_RETURNS: OpenConnections = "service.when_backend_returns", Kind::Word(OpenConnections::WORDS), Default("\"keep\""), Reload,

@@ -100,6 +100,8 @@ pub struct ServiceSettings {
     pub drain_timeout: Option<Duration>,
     /// How the backends share the clients.
     pub balance: Balance,
+    /// How many usable servers a command has to leave. `None` is one, if the service has several.
+    pub min_backends: Option<usize>,
     /// The service relays UDP datagrams instead of TCP connections.
     pub is_udp: bool,
     /// The connections to a backend are closed when it goes down.

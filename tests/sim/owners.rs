@@ -54,6 +54,8 @@ struct Run {
     world: World,
     random: Random,
     claims: Vec<Claim>,
+    /// The subjects that were out at the last meeting, or have had a command since.
+    touched: Vec<Subject>,
     /// During a partition, the machine of each owner.
     homes: Option<Vec<usize>>,
 }
@@ -86,6 +88,7 @@ impl Run {
             world,
             random,
             claims: Vec::new(),
+            touched: Vec::new(),
             homes: None,
         }
     }
@@ -147,6 +150,7 @@ impl Run {
             let anywhere = self.random.below(count);
             let machine = self.homes.as_ref().map_or(anywhere, |homes| homes[owner]);
             self.world.give_command(machine, command.clone());
+            self.touched.push(subject);
             given.push((subject, command));
         }
         let accepted = self.await_replies()?;
@@ -158,6 +162,41 @@ impl Run {
         for (subject, command) in given {
             if accepted.contains(&command) {
                 self.record_success(subject, command);
+            }
+        }
+        Ok(())
+    }
+
+    /// With all backends in service, each owner drains another one at the same moment.
+    fn drain_all_backends(&mut self) -> Result<(), String> {
+        let command = |number: usize, state| {
+            let (caller, label) = OWNERS[number].clone();
+            let (backend, label) = (backend_name(number), label.into());
+            let target = OverrideTarget::Everywhere { backend };
+            OverrideCommand::new(target, OverrideValue::State(state), Owner { caller, label })
+        };
+        for number in 0..BACKENDS {
+            let mut ready = command(number, AdminState::Ready);
+            ready.force = true;
+            self.world.give_command(0, ready.clone());
+            self.record_success(Subject::Backend(number), ready);
+        }
+        self.meet()?;
+        self.await_replies()?;
+        for number in 0..BACKENDS {
+            let machine = self.random.below(self.world.machines.len());
+            (self.world).give_command(machine, command(number, AdminState::Drain));
+        }
+        let accepted = self.await_replies()?;
+        if accepted.len() != BACKENDS - 1 {
+            return Err(format!(
+                "these drains of all backends succeed: {accepted:?}"
+            ));
+        }
+        for number in 0..BACKENDS {
+            let drain = command(number, AdminState::Drain);
+            if accepted.contains(&drain) {
+                self.record_success(Subject::Backend(number), drain);
             }
         }
         Ok(())
@@ -208,8 +247,15 @@ impl Run {
         let is_reason = |(of, other): (Subject, &OverrideCommand)| {
             of == subject && (other.owner != command.owner) == is_end
         };
+        // A backend is unchecked for a moment after its drain, and doesn't count for `min_backends`.
+        let is_in_doubt = |number| {
+            let other = Subject::Backend(number);
+            other == subject || self.touched.contains(&other)
+        };
+        let may_be_last =
+            !is_end && matches!(subject, Subject::Backend(_)) && (0..BACKENDS).all(is_in_doubt);
         // One side of a partition may have an override that the other side has ended.
-        !command.force && (self.homes.is_some() || rivals.any(is_reason))
+        !command.force && (self.homes.is_some() || may_be_last || rivals.any(is_reason))
     }
 
     /// Only an end and `--force` take anything away.
@@ -245,6 +291,7 @@ impl Run {
 
     /// Lets the nodes meet, and compares what each one does with the accepted commands.
     fn meet(&mut self) -> Result<(), String> {
+        self.touched = self.claims.iter().map(|claim| claim.subject).collect();
         self.world.run_to(self.world.now + MEETING);
         for index in 0..self.world.machines.len() {
             let core = self.core(index);
@@ -297,11 +344,12 @@ impl Run {
         for _ in 0..5 {
             (0..4).try_for_each(|_| self.give_commands())?;
             let index = self.random.below(self.world.machines.len());
-            match self.random.below(4) {
+            match self.random.below(5) {
                 0 => self.give_commands_in_partition()?,
                 1 => self.reboot_with_wrong_clock(index),
                 2 => self.world.inject(&Fault::Upgrade(index)),
-                _ => self.world.inject(&Fault::Reload(index)),
+                3 => self.world.inject(&Fault::Reload(index)),
+                _ => self.drain_all_backends()?,
             }
             self.meet()?;
         }

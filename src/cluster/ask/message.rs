@@ -20,6 +20,8 @@ pub enum Subject {
     Events,
     /// Whether the node applies an operator's command.
     Confirmation,
+    /// Whether the asker may take the turn for its commands.
+    Turn,
     /// The node's clients and connections.
     Clients,
     /// A step of a reload.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use self::health::HealthViews;
 use crate::ask::Subject;
 use crate::endpoint::{Agreement, News, NodeState};
+use crate::overrides::TurnRequest;
 use crate::peer::{PROTOCOL_VERSION, Peer};
 use crate::publish::{Directory, Pair, Values, keys};
 use chinthe_config::is_name;
@@ -34,6 +35,9 @@ pub struct ClusterView {
     /// The directory or the core's overrides have changed since `state` was made.
     has_other_directory: bool,
     has_other_overrides: bool,
+    has_other_turn: bool,
+    /// How many turns this daemon has requested.
+    turns: u64,
     started: u64,
     is_synced: bool,
 }
@@ -52,6 +56,8 @@ impl ClusterView {
             has_unread_values: false,
             has_other_directory: true,
             has_other_overrides: true,
+            has_other_turn: false,
+            turns: 0,
             started: wall_clock,
             is_synced: false,
         }
@@ -166,6 +172,25 @@ impl ClusterView {
         (self.state.command, self.has_other_overrides) = (Some(stamp), true);
     }
 
+    /// Requests the turn, unless this node waits for it already.
+    pub fn request_turn(&mut self, core: &Core) {
+        if self.state.turn.is_none() {
+            self.turns += 1;
+            let (number, node) = (self.turns, core.settings().me);
+            (self.state.turn, self.has_other_turn) = (Some(TurnRequest { number, node }), true);
+        }
+    }
+
+    /// Whether no other node has the turn, and the core has the commands of all earlier turns.
+    pub fn has_turn(&self) -> bool {
+        self.state.turn.is_some() && self.state.turn == self.agreement.turn
+    }
+
+    /// Ends the turn or the wait for it. Its commands have to be [recorded](Self::record_command) before.
+    pub fn end_turn(&mut self) {
+        self.has_other_turn |= self.state.turn.take().is_some();
+    }
+
     /// Whether the next state has other overrides, which the proxy has to apply before.
     pub fn has_other_overrides(&self) -> bool {
         self.has_other_overrides
@@ -189,7 +214,8 @@ impl ClusterView {
         if has_other_overrides {
             self.state.overrides = Arc::new(core.overrides().clone());
         }
-        (has_other_peers || has_other_overrides).then(|| self.state.clone())
+        let has_other_turn = std::mem::take(&mut self.has_other_turn);
+        (has_other_peers || has_other_overrides || has_other_turn).then(|| self.state.clone())
     }
 
     /// Updates [`passed_on_several`](Self::passed_on_several). Returns whether that has changed, and with

@@ -48,6 +48,8 @@ pub struct Service {
     pub max_connections_per_source: Option<usize>,
     /// `max_rate_per_source`, per second
     pub max_rate_per_source: Option<usize>,
+    /// The usable servers that commands have to leave; `None` for the default.
+    pub min_backends: Option<usize>,
     /// Whether open connections are closed when their backend goes down.
     pub close_when_backend_down: bool,
     /// Whether open connections to a backup are closed when another backend replaces it.

@@ -40,6 +40,7 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         max_connections: section.get(key::SERVICE_MAX_CONNECTIONS),
         max_connections_per_source: section.get(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE),
         max_rate_per_source: section.get(key::SERVICE_MAX_RATE_PER_SOURCE),
+        min_backends: section.get(key::SERVICE_MIN_BACKENDS),
         close_when_backend_down: section.get(key::SERVICE_WHEN_BACKEND_DOWN)
             == OpenConnections::Close,
         close_when_backend_returns: section.get(key::SERVICE_WHEN_BACKEND_RETURNS)

@@ -386,7 +386,17 @@ impl Core {
         now: Time,
         wall_clock: u64,
     ) -> Result<Vec<TargetedOverride>, CommandRefusal> {
-        command.plan(self.overrides(), self.settings(), now, wall_clock)
+        let entries = command.plan(self.overrides(), self.settings(), now, wall_clock)?;
+        if command.takes_out() && !command.force {
+            let holder_of = |vip: &VipInstance| self.holders().of(vip.id(), now);
+            let holders: Vec<_> = self.vips.iter().filter_map(holder_of).collect();
+            for settings in &self.settings().services {
+                if let Some(service) = self.services().get(settings.id) {
+                    service.check_min_backends(settings.min_backends, &command.target, &holders)?;
+                }
+            }
+        }
+        Ok(entries)
     }
 
     /// Which node holds each VIP.

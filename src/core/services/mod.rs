@@ -9,6 +9,7 @@ mod backend;
 mod endpoint;
 mod health;
 mod input;
+mod min_backends;
 mod observation;
 mod pool;
 mod reach;

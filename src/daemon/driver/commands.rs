@@ -2,14 +2,16 @@
 
 use tokio::sync::oneshot;
 
+use super::confirmations::WaitingCommand;
 use super::{Driver, client_orders, overrides, refusals};
 use crate::roster;
+use chinthe_cluster::TURN_TIMEOUT;
 use chinthe_config::{ErrorReport, Failure, duration_text};
 use chinthe_core::{Input, NodeInput, OverrideCommand, OverrideStamp, OverrideTarget};
 use chinthe_privileged::clock;
 use chinthe_report::admin::{
-    Operator, OverrideEntry, OverrideRefused, OverrideReply, OverrideRequest, OverrideResult,
-    OverrideSetting, network_text, target_text,
+    Operator, OverrideEntry, OverrideRefused, OverrideReply, OverrideRequest, OverrideSetting,
+    network_text, target_text,
 };
 use chinthe_report::exchange::wall_clock_unix_ms;
 use chinthe_report::observe::{override_entry, overrides_of_target};
@@ -17,20 +19,51 @@ use chinthe_report::telemetry::Event;
 use chinthe_wire::member_id;
 
 impl Driver {
-    /// Carries out the request of an `operator`, whose trace is `span`.
-    pub(super) fn answer_override(
-        &mut self,
-        request: &OverrideRequest,
-        operator: &Operator,
-        answer: oneshot::Sender<OverrideResult>,
-        span: &tracing::Span,
-    ) {
+    /// Carries out an operator's request, or lets it wait for this node's turn.
+    pub(super) fn take_command(&mut self, waiting: WaitingCommand) {
+        let WaitingCommand {
+            request, operator, ..
+        } = &waiting;
+        if overrides::new_command(request.target.clone(), request, operator).needs_turn() {
+            self.commands.waiting.push(waiting);
+            self.network.view.request_turn(&self.core);
+        } else {
+            self.answer_override(waiting);
+        }
+    }
+
+    /// Carries out the waiting commands if this node has the turn, and refuses those that have waited
+    /// too long.
+    pub(super) fn use_turn(&mut self) {
+        if self.network.view.has_turn() {
+            for waiting in std::mem::take(&mut self.commands.waiting) {
+                self.answer_override(waiting);
+            }
+        }
+        let is_late = |one: &mut WaitingCommand| clock::now().since(one.since) >= TURN_TIMEOUT;
+        for late in self.commands.waiting.extract_if(.., is_late) {
+            // The send fails only if the admin client has disconnected.
+            let _ = late.answer.send(Err(OverrideRefused::NoTurn));
+        }
+        if self.commands.waiting.is_empty() {
+            self.network.view.end_turn();
+        }
+    }
+
+    fn answer_override(&mut self, waiting: WaitingCommand) {
+        let WaitingCommand {
+            request,
+            operator,
+            answer,
+            span,
+            ..
+        } = waiting;
         // The client has given up, so it doesn't expect the override any more.
         if answer.is_closed() {
             return;
         }
-        let _span = tracing::info_span!(parent: span, "driver.said").entered();
-        match self.set_override(request, operator) {
+        let _span = tracing::info_span!(parent: &span, "driver.said").entered();
+        match self.set_override(&request, &operator) {
             Ok((command, stamp, warning)) => {
                 self.network.view.record_command(stamp);
                 self.apply_operator_request();

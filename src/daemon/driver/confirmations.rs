@@ -1,4 +1,4 @@
-//! The commands whose overrides are set, and whose replies wait for the disk and the other nodes.
+//! The commands without a reply. They wait for this node's turn, and then for the disk and the other nodes.
 
 use std::time::Duration;
 
@@ -8,12 +8,29 @@ use crate::storage::{Durability, SLOW_WRITE, Storage};
 use chinthe_cluster::{CONFIRMATION_TIMEOUT, ClusterView};
 use chinthe_config::Failure;
 use chinthe_core::{Core, Member, OverrideStamp, Time};
-use chinthe_report::admin::{OverrideRefused, OverrideReply, OverrideResult};
+use chinthe_report::admin::{
+    Operator, OverrideRefused, OverrideReply, OverrideRequest, OverrideResult,
+};
 use chinthe_report::status::peer_from_config_entry;
 
 /// The admin server's limit of clients bounds their number.
 #[derive(Default)]
-pub(crate) struct PendingCommands(Vec<PendingCommand>);
+pub(crate) struct PendingCommands {
+    /// Those that wait for the turn, and have had no effect.
+    pub(super) waiting: Vec<WaitingCommand>,
+    /// Those whose overrides are set.
+    set: Vec<PendingCommand>,
+}
+
+/// An operator's request that the core has not judged yet.
+pub(super) struct WaitingCommand {
+    pub(super) request: OverrideRequest,
+    pub(super) operator: Operator,
+    pub(super) answer: oneshot::Sender<OverrideResult>,
+    /// The trace of the request.
+    pub(super) span: tracing::Span,
+    pub(super) since: Time,
+}
 
 struct PendingCommand {
     /// The reply, without the warnings about the disk and the other nodes.
@@ -35,7 +52,7 @@ impl PendingCommands {
         answer: oneshot::Sender<OverrideResult>,
         now: Time,
     ) {
-        self.0.push(PendingCommand {
+        self.set.push(PendingCommand {
             reply,
             stamp,
             revision,
@@ -46,7 +63,7 @@ impl PendingCommands {
     }
 
     pub(super) const fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.waiting.is_empty() && self.set.is_empty()
     }
 
     /// Finds the result of each command that needn't wait any longer. `node` is this node's name.
@@ -58,7 +75,7 @@ impl PendingCommands {
         node: &str,
         now: Time,
     ) -> bool {
-        for command in &mut self.0 {
+        for command in &mut self.set {
             let waited = now.since(command.since);
             let unconfirmed = view.members_without(command.stamp, core, now);
             let (other_versions, awaited): (Vec<_>, Vec<_>) =
@@ -82,11 +99,11 @@ impl PendingCommands {
                 command.result = Some(Ok(reply));
             }
         }
-        self.0.iter().any(|command| command.result.is_some())
+        self.set.iter().any(|command| command.result.is_some())
     }
 
     pub(super) fn send_replies(&mut self) {
-        for command in self.0.extract_if(.., |command| command.result.is_some()) {
+        for command in self.set.extract_if(.., |command| command.result.is_some()) {
             // The send fails only if the admin client has disconnected.
             let _ = command.result.map(|result| command.answer.send(result));
         }

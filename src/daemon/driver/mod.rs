@@ -40,7 +40,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, iter};
 
-use self::confirmations::PendingCommands;
+use self::confirmations::{PendingCommands, WaitingCommand};
 use self::health::HealthThread;
 use self::network::ClusterNetwork;
 use self::upgrade::Inheritance;
@@ -222,6 +222,7 @@ impl Driver {
             self.inbox.clear_wakeup();
         }
         self.read_inbox();
+        self.use_turn();
         self.poll_services();
         let inputs = self.network.poll(&self.core);
         self.handle_inputs(inputs);
@@ -529,7 +530,13 @@ impl Driver {
                 answer,
                 span,
             } => {
-                self.answer_override(&request, &operator, answer, &span);
+                self.take_command(WaitingCommand {
+                    request,
+                    operator,
+                    answer,
+                    span,
+                    since: clock::now(),
+                });
             }
             DriverNotification::Forget {
                 node,

@@ -40,10 +40,22 @@ pub(super) fn describe_refusal(
             "the network of {} is wider than /{shortest}",
             target_text(&command.target)
         ),
+        CommandRefusal::TooFewServers {
+            service,
+            left,
+            needed,
+            ..
+        } => format!(
+            "this would leave `{service}` with {left} usable server{}, and its `min_backends` is {needed}",
+            if *left == 1 { "" } else { "s" }
+        ),
     };
     OverrideRefused::Harmful {
         reason,
-        may_pass: false,
+        may_pass: matches!(
+            refusal,
+            CommandRefusal::TooFewServers { may_pass: true, .. }
+        ),
     }
 }
 

@@ -149,6 +149,11 @@ pub enum OverrideRefused {
         chinthe_core::MAX_OVERRIDES
     )]
     TooManyBlocks,
+    /// The node has not got the turn for its command.
+    #[error(
+        "nothing has changed, because the commands of another node have not arrived in time: try again"
+    )]
+    NoTurn,
     /// The override is set, but these running nodes have not confirmed it.
     #[error("the override is set, but `{}` has not confirmed it, and may go on without it", .0.join("`, `"))]
     Unconfirmed(Vec<String>),

@@ -91,9 +91,11 @@ pub(super) async fn set_override(
         Some(Err(OverrideRefused::UnknownTarget(detail))) => {
             problem(StatusCode::NOT_FOUND, &detail)
         }
-        Some(Err(refused @ (OverrideRefused::TooMany | OverrideRefused::TooManyBlocks))) => {
-            unavailable(&refused.to_string())
-        }
+        Some(Err(
+            refused @ (OverrideRefused::TooMany
+            | OverrideRefused::TooManyBlocks
+            | OverrideRefused::NoTurn),
+        )) => unavailable(&refused.to_string()),
         Some(Err(
             failed @ (OverrideRefused::Unconfirmed(_) | OverrideRefused::OtherVersion(_)),
         )) => problem(StatusCode::GATEWAY_TIMEOUT, &failed.to_string()),

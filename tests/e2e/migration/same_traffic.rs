@@ -556,7 +556,7 @@ fn drain(service: &Service<'_>) -> Seen {
             .command
             .lock()
             .expect("no other scenario uses it")
-            .args(["drain", "drain/a"])
+            .args(["drain", "drain/a", "--force"])
             .succeed()
             .map_err(io::Error::other)?;
     }

@@ -80,7 +80,7 @@ fn a_service_without_a_usable_backend_is_named_with_the_reasons(sandbox: Sandbox
         "taken out of service by an operator (drain or maint): `myweb/web1`".into(),
     );
     assert_eq!(problems(ha1)?, [note], "web2 is left");
-    operate(ha1, &["weight", "myweb/web2", "0"])?;
+    operate(ha1, &["weight", "myweb/web2", "0", "--force"])?;
     let reasons = ["`myweb`", "`web1` is drained", "`web2` has the weight 0"];
     await_problem(&cluster.lab, "ha1", "service_without_backend", &reasons)?;
     await_problem(&cluster.lab, "ha2", "service_without_backend", &reasons)?;

@@ -17,6 +17,7 @@ use crate::support::reload::previous_release;
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drain_reaches_all_nodes_and_survives_their_restarts),
     test_fn!(a_deployment_leaves_the_maintenance_of_another_owner),
+    test_fn!(of_two_drains_at_the_same_moment_one_leaves_the_last_backend),
     test_fn!(an_override_ends_on_all_nodes_after_its_time).long(),
     test_fn!(of_two_opposite_overrides_the_same_one_wins_on_all_nodes).long(),
     test_fn!(a_command_fails_and_names_a_running_node_that_does_not_confirm_it).long(),
@@ -205,6 +206,37 @@ fn a_deployment_leaves_the_maintenance_of_another_owner(sandbox: Sandbox) -> Out
     }
     assert_eq!(deploy("ready --force", 0)?, "myweb/web1: ready\n");
     assert!(all_show(&lab, "web1", "ready"));
+    Ok(())
+}
+
+fn of_two_drains_at_the_same_moment_one_leaves_the_last_backend(sandbox: Sandbox) -> Outcome {
+    let lab = three(sandbox)?;
+    for _ in 0..10 {
+        let mut drains = Vec::new();
+        for (node, web) in [("ha2", "web1"), ("ha3", "web2")] {
+            let mut drain = lab.node(node)?.command();
+            drain.args(["drain", &format!("myweb/{web}")]);
+            drains.push((
+                web,
+                drain.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?,
+            ));
+        }
+        let mut drained = Vec::new();
+        for (web, mut drain) in drains {
+            let has_succeeded = drain.wait()?.success();
+            assert!(all_show(
+                &lab,
+                web,
+                if has_succeeded { "drain" } else { "ready" }
+            ));
+            drained.extend(has_succeeded.then_some(web));
+        }
+        assert_eq!(drained.len(), 1, "{drained:?}");
+        well(
+            lab.node("ha1")?,
+            &["ready", &format!("myweb/{}", drained[0])],
+        )?;
+    }
     Ok(())
 }
 
@@ -416,7 +448,7 @@ fn count_overrides(node: &Node) -> Option<usize> {
 fn a_thousand_overrides_apply_and_their_evicted_ends_reach_a_node_that_was_off(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = cluster::with_file(sandbox, with_many_backends(500))
+    let lab = cluster::with_file(sandbox, with_many_backends(501))
         .nodes(3)
         .start()?;
     await_all(&lab)?;

@@ -126,7 +126,7 @@ fn the_drain_of_a_backend_waits_for_the_connections_of_another_node(sandbox: San
     client.write_all(b"GET")?;
 
     // The connection outlasts the first drain. ha2 has not received its count yet.
-    let drain = ["drain", "myweb/web1", "--wait"];
+    let drain = ["drain", "myweb/web1", "--wait", "--force"];
     let printed = ha2
         .command()
         .args(drain)

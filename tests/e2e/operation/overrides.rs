@@ -16,7 +16,7 @@ use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones),
-    test_fn!(only_the_drain_of_the_last_usable_backend_prints_a_warning).long(),
+    test_fn!(the_last_usable_backend_needs_force_and_then_gets_a_warning),
     test_fn!(health_checks_continue_in_drain_and_stop_in_maint).long(),
     test_fn!(after_maint_a_backend_is_checked_at_once).long(),
     test_fn!(after_a_drain_a_backend_gets_clients_only_when_a_new_check_has_passed).long(),
@@ -143,14 +143,24 @@ fn a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones(sandbox: San
     Ok(())
 }
 
-/// On the node without clients, each connection that a web server receives is a health check.
-fn only_the_drain_of_the_last_usable_backend_prints_a_warning(sandbox: Sandbox) -> Outcome {
+fn the_last_usable_backend_needs_force_and_then_gets_a_warning(sandbox: Sandbox) -> Outcome {
     let cluster = cluster::start(sandbox)?;
     let ha1 = cluster.node("ha1")?;
     cluster.wait_for("web2 to be up", || shows(ha1, "web2", "ready", "up"))?;
     assert_eq!(well(ha1, &["drain", "myweb/web1"])?, "myweb/web1: drain\n");
-    for last in ["weight myweb/web2 0", "drain myweb/web2", "maint */web2"] {
-        let printed = well(ha1, &last.split(' ').collect::<Vec<_>>())?;
+    let lasts = ["weight myweb/web2 0", "drain myweb/web2", "maint */web2"];
+    for last in lasts {
+        let (status, printed) = say(ha1, &last.split(' ').collect::<Vec<_>>())?;
+        assert!(
+            status == Some(1)
+                && printed.contains("`min_backends` is 1")
+                && printed.contains("--force"),
+            "{printed}"
+        );
+        assert!(shows(ha1, "web2", "ready", "up"));
+    }
+    for last in lasts {
+        let printed = well(ha1, &last.split(' ').chain(["--force"]).collect::<Vec<_>>())?;
         assert!(
             printed.contains("warning: `myweb` has no usable backend left"),
             "{printed}"
@@ -159,6 +169,7 @@ fn only_the_drain_of_the_last_usable_backend_prints_a_warning(sandbox: Sandbox) 
     Ok(())
 }
 
+/// On the node without clients, each connection that a web server receives is a health check.
 fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcome {
     let config = DEFAULT_CONFIG.with("service.0.check.interval", "200ms");
     let cluster = Cluster::of(cluster::with_file(sandbox, config))?;

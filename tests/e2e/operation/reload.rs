@@ -357,7 +357,9 @@ fn operator_overrides_stay(sandbox: Sandbox) -> Outcome {
     let ha1 = cluster.node("ha1")?;
     let original = file(ha1)?;
     ha1.command().args(["drain", "myweb/web1"]).succeed()?;
-    ha1.command().args(["maint", "myweb/web2"]).succeed()?;
+    ha1.command()
+        .args(["maint", "myweb/web2", "--force"])
+        .succeed()?;
     let is = |web: &str, admin: &str, health: &str| {
         backend(ha1, web)
             .is_ok_and(|backend| backend["admin"] == admin && backend["health"] == health)

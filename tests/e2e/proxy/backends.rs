@@ -358,7 +358,7 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
     let maintained = Instant::now();
     for state in ["maint", "ready"] {
         for web in ["myweb/web1", "myweb/web2"] {
-            ha1.command().args([state, web]).succeed()?;
+            ha1.command().args([state, web, "--force"]).succeed()?;
         }
     }
     lab.wait_for("clients to be served after it", WAIT_TIMEOUT, || {

@@ -270,7 +270,7 @@ fn a_drain_closes_the_remaining_connections_of_all_nodes_after_its_time(
     lab.wait_for("the first reset", 2 * WAIT_TIMEOUT, || count_open() < 40)?;
     assert!(began.elapsed() >= Duration::from_secs(5));
     cluster.wait_for("the last reset", || count_open() == 20)?;
-    say(ha1, "drain db/b --wait --close-after 0s")?;
+    say(ha1, "drain db/b --wait --close-after 0s --force")?;
     assert_eq!(count_open(), 0);
     Ok(())
 }

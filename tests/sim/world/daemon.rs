@@ -258,7 +258,11 @@ impl World {
     }
 
     fn judge_commands(&mut self, index: usize) {
-        for command in std::mem::take(&mut self.daemon_mut(index).waiting) {
+        let daemon = self.daemon_mut(index);
+        let has_turn = daemon.gossip.view.has_turn();
+        let is_due = |command: &mut OverrideCommand| has_turn || !command.needs_turn();
+        let due: Vec<_> = daemon.waiting.extract_if(.., is_due).collect();
+        for command in due {
             let (local, wall_clock) = (self.local(index), self.wall_clock(index));
             let plan = (self.daemon_mut(index).core).plan_command(&command, local, wall_clock);
             let result = plan.map(|entries| {
@@ -270,6 +274,12 @@ impl World {
             let daemon = self.daemon_mut(index);
             daemon.core.decide(daemon.round.woke_at());
             daemon.judged.push((command, result));
+        }
+        let daemon = self.daemon_mut(index);
+        if daemon.waiting.is_empty() {
+            daemon.gossip.view.end_turn();
+        } else {
+            daemon.gossip.view.request_turn(&daemon.core);
         }
     }
 

@@ -191,3 +191,48 @@ fn a_block_that_is_wider_than_16_bits_or_32_for_ipv6_needs_force() {
         assert_eq!(node.is_blocked(), [false; 2]);
     }
 }
+
+#[test]
+fn a_command_needs_force_to_take_the_last_usable_server_of_several() {
+    let weight = command("ci", everywhere("a"), OverrideValue::Weight(Some(0)));
+    for last in [
+        state("ci", in_web("a"), Drain),
+        state("ci", everywhere("a"), Maint),
+        weight,
+    ] {
+        let mut node = node();
+        node.give(&state("alice", in_web("b"), Drain)).unwrap();
+        let may_pass = |node: &mut TestNode| match node.give(&last) {
+            Err(CommandRefusal::TooFewServers { may_pass, .. }) => may_pass,
+            other => panic!("{other:?}"),
+        };
+        assert!(!may_pass(&mut node));
+        node.give(&state("ci", in_web("b"), Maint)).unwrap();
+        node.give(&state("ci", in_web("b"), Ready).forced())
+            .unwrap();
+        assert!(may_pass(&mut node), "b is not checked yet");
+        node.check_backend("b", false);
+        assert!(!may_pass(&mut node));
+        node.give(&last.clone().forced()).unwrap();
+        assert_eq!(node.give(&last), Ok(()), "it takes no usable server");
+    }
+}
+
+#[test]
+fn min_backends_is_the_number_of_servers_that_commands_leave() {
+    let all = ["a", "b", "c"];
+    for (names, min_backends, accepted) in [
+        (&all[..1], None, 1),
+        (&all[..1], Some(1), 0),
+        (&all[..], None, 2),
+        (&all[..], Some(2), 1),
+        (&all[..], Some(0), 3),
+    ] {
+        let mut file = settings(100, names, &[]);
+        file.services[0].min_backends = min_backends;
+        let mut node = TestNode::holding(file);
+        let drains = names.iter().map(|name| state("ci", in_web(name), Drain));
+        let succeeded = drains.filter(|drain| node.give(drain).is_ok());
+        assert_eq!(succeeded.count(), accepted, "{names:?} {min_backends:?}");
+    }
+}

@@ -45,6 +45,17 @@ pub enum CommandRefusal {
     OnlyOtherOwners(Vec<TargetedOverride>),
     /// The blocked network has a shorter prefix than this.
     WideBlock(u8),
+    /// The command would leave a service fewer usable servers than its `min_backends`.
+    TooFewServers {
+        /// The name of the service.
+        service: String,
+        /// The usable servers without those of the command.
+        left: usize,
+        /// The service's `min_backends`.
+        needed: usize,
+        /// Enough servers wait for a health check, so the same command may succeed in a moment.
+        may_pass: bool,
+    },
 }
 
 /// The shortest prefix of a block without `--force`. A shorter one is usually a typing error.
@@ -68,6 +79,24 @@ impl OverrideCommand {
             author: String::new(),
             reason: String::new(),
         }
+    }
+
+    /// Whether another node's command could make this one harmful. It then has to wait for its node's
+    /// turn (`src/cluster/PROTOCOL.md`).
+    pub fn needs_turn(&self) -> bool {
+        let blocks = self.values.contains(&OverrideValue::Blocked(true));
+        !self.force && (blocks || self.takes_out())
+    }
+
+    /// Whether the backend or node gets no new clients afterwards.
+    pub(crate) fn takes_out(&self) -> bool {
+        self.values.iter().any(|value| {
+            matches!(
+                value,
+                OverrideValue::State(AdminState::Drain | AdminState::Maint)
+                    | OverrideValue::Weight(Some(0))
+            )
+        })
     }
 
     /// The entries that carry the command out on the node with these `settings`, in the order of their stamps.

@@ -103,6 +103,18 @@ impl OverrideTarget {
         }
     }
 
+    /// Whether the target is this backend of this service, or one of its addresses.
+    pub fn names_backend(&self, of_service: &str, name: &str) -> bool {
+        match self {
+            Self::Backend { service, backend }
+            | Self::Address {
+                service, backend, ..
+            } => service == of_service && backend == name,
+            Self::Everywhere { backend } => backend == name,
+            Self::Node { .. } | Self::Vip { .. } | Self::Client { .. } => false,
+        }
+    }
+
     /// Whether the target is that of a block.
     pub const fn is_client(&self) -> bool {
         matches!(self, Self::Client { .. })

@@ -191,7 +191,7 @@ impl<'a> Proxies<'a> {
             let name = service["name"].as_str().ok_or("no name")?;
             self.chinthe
                 .command()
-                .args(["drain", &format!("{name}/s{AFFECTED}")])
+                .args(["drain", "--force", &format!("{name}/s{AFFECTED}")])
                 .succeed()?;
         }
         for plan in self.sections {

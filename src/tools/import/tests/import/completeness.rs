@@ -42,6 +42,7 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "service.check.tests_role",
     "service.drain_timeout",
     "service.forward",
+    "service.min_backends",
     "service.path_check",
     "service.replies",
     "service.send_proxy",
