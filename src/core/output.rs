@@ -95,6 +95,12 @@ pub enum Output {
         value: OverrideValue,
         owner: Option<Owner>,
     },
+    /// A change of this node's configuration has ended an override.
+    OverrideEndedByFile {
+        target: OverrideTarget,
+        value: OverrideValue,
+        owner: Option<Owner>,
+    },
     /// A member has expired, so this node has removed its advertisement and its verdicts on
     /// backends.
     MemberRemoved { member: MemberId },

@@ -463,6 +463,7 @@ impl World {
             services: services.collect(),
             backends: Vec::new(),
             overridden: Vec::new(),
+            weighted: BTreeMap::new(),
             checks: Vec::new(),
             vips: Vec::new(),
             member_macs: BTreeSet::new(),

@@ -1,6 +1,7 @@
 //! The effect of the operators' overrides on this node: when they are applied, and when one ends.
 
 mod client_orders;
+mod file_changes;
 mod orphans;
 mod restored;
 
@@ -14,8 +15,8 @@ use self::client_orders::{ClosingTimes, client_orders};
 use self::orphans::{ARRIVAL_DELAY, KnownTargets, OrphanedOverrides};
 use crate::local::NodeState;
 use crate::model::{
-    MemberId, Override, OverrideHistory, OverrideStamp, OverrideTarget, Overrides, StoredOverrides,
-    Time,
+    ConfiguredBackend, MemberId, Override, OverrideHistory, OverrideStamp, OverrideTarget,
+    Overrides, StoredOverrides, Time,
 };
 use crate::output::{Effects, Output};
 use crate::vip::{Surroundings, Vips};
@@ -46,6 +47,8 @@ pub(crate) struct SavedOverrideSchedule {
     restored: RestoredOverrides,
     restored_orphans: BTreeSet<OverrideStamp>,
     closing: ClosingTimes,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    backends: Vec<ConfiguredBackend>,
 }
 
 /// The overrides at one moment, as plain values for reports.
@@ -126,6 +129,7 @@ impl OverrideSchedule {
             node.overrides.insert_if_newer(target, entry);
         }
         node.overrides.history = stored.history;
+        node.overrides.configured = stored.backends;
         let in_force = node
             .overrides
             .iter()
@@ -146,6 +150,7 @@ impl OverrideSchedule {
             restored_orphans: self.orphans.restored.clone(),
             restored: self.restored,
             closing: self.closing.clone(),
+            backends: node.overrides.configured.clone(),
         }
     }
 
@@ -157,6 +162,7 @@ impl OverrideSchedule {
             .map(|(_, entry)| entry.stamp)
             .collect();
         node.overrides.merge_history(&saved.history, &stamps);
+        node.overrides.configured.clone_from(&saved.backends);
         self.restored = saved.restored;
         self.closing.clone_from(&saved.closing);
         self.orphans.restored.clone_from(&saved.restored_orphans);
@@ -202,6 +208,7 @@ impl OverrideSchedule {
         if suspended == self.restored.own_drain && self.apply_at.is_none_or(|at| now < at) {
             return;
         }
+        self.follow_file(node, now, around.effects);
         self.report_expired(&node.overrides, now, around.effects);
         if (node.overrides).evict_obsolete(node.settings.kept_override_ends, now) {
             around
@@ -217,6 +224,24 @@ impl OverrideSchedule {
         around.effects.wake_all_vips();
         node.apply_overrides(now, around.effects);
         vips.apply_moves(&node.context(now));
+    }
+
+    fn follow_file(&mut self, node: &mut NodeState, now: Time, effects: &mut Effects) {
+        let (has_changed, ended) =
+            file_changes::follow_file(&mut node.overrides, &node.settings.services, now);
+        if has_changed {
+            effects.push(Output::OverridesChanged { command: None });
+        }
+        for (target, entry) in ended {
+            if self.record(target.clone(), entry.to_tombstone(), node, effects) {
+                let (value, owner) = (entry.value, entry.owner);
+                effects.push(Output::OverrideEndedByFile {
+                    target,
+                    value,
+                    owner,
+                });
+            }
+        }
     }
 
     fn report_expired(&mut self, overrides: &Overrides, now: Time, effects: &mut Effects) {

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::local::NodeState;
-use crate::model::{MemberId, Override, OverrideStamp, OverrideTarget, Time};
+use crate::model::{MemberId, Override, OverrideKind, OverrideStamp, OverrideTarget, Time};
 use crate::vip::VipInstance;
 use chinthe_election::members::NodeRecord;
 
@@ -25,6 +25,8 @@ use chinthe_election::members::NodeRecord;
 /// this node has removed the target. An override can arrive before the advertisements of the nodes
 /// that have its target.
 pub(super) const ARRIVAL_DELAY: Duration = Duration::from_secs(3);
+/// The drain or maintenance of a removed backend is kept for this time, because the removal may be undone.
+const UNDO_TIME: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct OrphanedOverrides {
@@ -57,7 +59,7 @@ impl OrphanedOverrides {
 
     /// Rebuilds the list of the operator overrides whose target this node doesn't have. Call this
     /// after a change of the overrides, the configuration or the roster. A newly listed override
-    /// lasts until `earliest_end` at least.
+    /// lasts until `earliest_end` at least, and the drain of a backend for [`UNDO_TIME`] more.
     pub(super) fn refresh(&mut self, node: &NodeState, vips: &[VipInstance], earliest_end: Time) {
         self.reported
             .retain(|id, _| node.members.get(*id).is_some());
@@ -74,6 +76,10 @@ impl OrphanedOverrides {
             if entry.is_tombstone() || is_known {
                 continue;
             }
+            let is_drain = target.is_backend()
+                && entry.value.kind() == OverrideKind::State
+                && entry.is_in_force(earliest_end);
+            let earliest_end = earliest_end + UNDO_TIME * u32::from(is_drain);
             let orphan = before.remove(&entry.stamp).unwrap_or_else(|| Orphan {
                 target: target.clone(),
                 entry: entry.clone(),

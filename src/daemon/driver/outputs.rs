@@ -5,7 +5,7 @@ use chinthe_core::guard::VipOrder;
 use chinthe_core::{Claimant, Output, VipState};
 use chinthe_privileged::clock;
 use chinthe_privileged::guard::Order;
-use chinthe_report::reporter::{log_check_change, log_expiry};
+use chinthe_report::reporter::{log_check_change, log_end_by_file, log_expiry};
 
 /// The `match` has no wildcard, so a new output can't be forgotten.
 pub(super) fn carry_out(driver: &mut Driver, output: Output) {
@@ -128,5 +128,10 @@ pub(super) fn carry_out(driver: &mut Driver, output: Output) {
             value,
             owner,
         } => log_expiry(&target, value, owner.as_ref()),
+        Output::OverrideEndedByFile {
+            target,
+            value,
+            owner,
+        } => log_end_by_file(&target, value, owner.as_ref()),
     }
 }

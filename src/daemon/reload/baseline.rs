@@ -26,7 +26,7 @@ pub(crate) fn observe_baseline(
     let config = &node.config;
     let name = &node.identity.name;
     let mut backends = Vec::new();
-    let mut overridden_ids = BTreeSet::new();
+    let (mut overridden_ids, mut weighted) = (BTreeSet::new(), BTreeMap::new());
     let named = core.overrides.all.named_backends();
     for (service, observed) in config.services.iter().zip(&core.services) {
         let is_named = named.in_service(&service.name);
@@ -44,7 +44,10 @@ pub(crate) fn observe_baseline(
                     all.backend_state_and_weight(&service.name, &configured.name, now);
                 weight.is_some()
             };
-            if !state.is_ready || is_named(&configured.name) && has_weight() {
+            if is_named(&configured.name) && has_weight() {
+                weighted.insert(backend.id, configured.weight);
+            }
+            if !state.is_ready || weighted.contains_key(&backend.id) {
                 overridden_ids.insert(backend.id);
             }
             backends.push((backend.id, state));
@@ -116,6 +119,7 @@ pub(crate) fn observe_baseline(
         services: services.collect(),
         backends,
         overridden,
+        weighted,
         checks: checks.collect(),
         vips: vips.collect(),
         member_macs: advertised.map(|vip| vip.mac).collect(),

@@ -580,7 +580,9 @@ fn a_drain_outlasts_a_time_with_its_service_disabled_but_not_the_removal_of_the_
         for next in [&meanwhile, &file] {
             let (config, ..) = example::started(next);
             core.reload(core_settings(&config, &identity, &[0; 32]), now);
-            now = run_for(&mut core, now, Duration::from_secs(10));
+            // The drain of a removed backend stays for an hour.
+            let later = now + Duration::from_secs(3600);
+            now = run_for(&mut core, later, Duration::from_secs(10));
         }
         let backend = &core.services()[0].backends()[0];
         assert_eq!(backend.admin_state(), expected, "{meanwhile}");

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ports::{Ports, has_listener_for};
 use super::voters::RunningVoters;
-use chinthe_config::{self as config, Config, Failure, Transport};
+use chinthe_config::{self as config, Backend, Config, Failure, Transport};
 use chinthe_model::{BackendId, CheckId, Mac, NamedNode, ServiceId, Verdict, VipId};
 
 /// A running node's state at one moment: its ports, services, backends, checks and VIPs. The trial
@@ -37,6 +37,9 @@ pub struct Baseline {
     /// The backends whose state or weight an operator has set, with their configured addresses.
     #[serde(rename = "drained")]
     pub overridden: Vec<(BackendId, String)>,
+    /// The backends whose weight an operator has set, with their configured weights.
+    #[serde(default)]
+    pub weighted: BTreeMap<BackendId, u16>,
     /// The current result of each `[[check]]`. A check that reads a file also has the number in
     /// that file, if there is one.
     pub checks: Vec<(CheckId, Verdict, Option<i16>)>,
@@ -44,6 +47,13 @@ pub struct Baseline {
     pub vips: Vec<RunningVip>,
     /// The MAC addresses at which the other nodes would hold a VIP.
     pub member_macs: BTreeSet<Mac>,
+}
+
+impl Baseline {
+    /// Whether a file with this `backend` ends the override of its weight.
+    pub(super) fn ends_weight_override(&self, backend: &Backend) -> bool {
+        (self.weighted.get(&backend.id)).is_some_and(|before| *before != backend.weight)
+    }
 }
 
 /// A service of the running node.
@@ -212,6 +222,7 @@ impl Baseline {
             services: services.collect(),
             backends: Vec::new(),
             overridden: Vec::new(),
+            weighted: BTreeMap::new(),
             checks: Vec::new(),
             vips: vips.collect(),
             member_macs: BTreeSet::new(),

@@ -107,6 +107,7 @@ pub(super) fn predict_reload_effects(
     let mut findings = std::mem::take(&mut forecast.findings);
     findings.sort_by_key(|finding| forecast.outlook(finding.subject?));
     let warnings = prediction.collect_warnings(used).into_iter();
+    let warnings = warnings.chain(warn_of_ended_weights(config, baseline));
     findings.extend(warnings.map(|failure| Finding {
         subject: None,
         failure,
@@ -115,6 +116,24 @@ pub(super) fn predict_reload_effects(
         findings,
         ..forecast
     }
+}
+
+fn warn_of_ended_weights(config: &Config, baseline: &Baseline) -> Option<Failure> {
+    let ended = config.services.iter().flat_map(|service| {
+        let backends = service.backends.iter();
+        let ended = backends.filter(|backend| baseline.ends_weight_override(backend));
+        ended.map(|backend| format!("`{}/{}`", service.name, backend.name))
+    });
+    let ended: Vec<_> = ended.collect();
+    (!ended.is_empty()).then(|| {
+        Failure::new(
+            format!(
+                "the new weight in the file ends the override of {}",
+                ended.join(", ")
+            ),
+            "`chinthe weight` sets it again after the reload",
+        )
+    })
 }
 
 fn predict_backends(
@@ -131,7 +150,8 @@ fn predict_backends(
         if old.is_some_and(|old| !old.is_ready) {
             continue;
         }
-        if old.and_then(|old| old.weight).unwrap_or(backend.weight) == 0 {
+        let kept = old.filter(|_| !baseline.ends_weight_override(backend));
+        if kept.and_then(|old| old.weight).unwrap_or(backend.weight) == 0 {
             if old.is_some_and(|old| old.is_usable) {
                 sum.failures.push(format!("`{name}`: weight 0"));
             }

@@ -388,12 +388,26 @@ pub fn log_expiry(target: &OverrideTarget, value: OverrideValue, owner: Option<&
     }
     Event::OverrideExpired {
         target: &target_text(target),
-        value: &match value {
-            OverrideValue::State(state) => state.as_str().to_owned(),
-            OverrideValue::Weight(weight) => OverrideSetting::Weight(weight).to_string(),
-            OverrideValue::Holder(_) | OverrideValue::Blocked(_) => "move".to_owned(),
-        },
+        value: &value_text(value),
         owner,
     }
     .emit();
+}
+
+/// Logs that a change of the configuration file has ended an override.
+pub fn log_end_by_file(target: &OverrideTarget, value: OverrideValue, owner: Option<&Owner>) {
+    Event::OverrideEnded {
+        target: &target_text(target),
+        value: &value_text(value),
+        owner: owner.map(ToString::to_string).as_deref(),
+    }
+    .emit();
+}
+
+fn value_text(value: OverrideValue) -> String {
+    match value {
+        OverrideValue::State(state) => state.as_str().to_owned(),
+        OverrideValue::Weight(weight) => OverrideSetting::Weight(weight).to_string(),
+        OverrideValue::Holder(_) | OverrideValue::Blocked(_) => "move".to_owned(),
+    }
 }

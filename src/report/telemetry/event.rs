@@ -262,6 +262,9 @@ events! {
     INFO "override.expired" OverrideExpired(target: &'a str, value: &'a str, owner: Option<&'a str>)
         "The time of `--for` is over, so the override has ended."
         => "The time of `{target}` ({value}[, owner {owner}]) is over.";
+    INFO "override.ended" OverrideEnded(target: &'a str, value: &'a str, owner: Option<&'a str>)
+        "The configuration file has another weight for a backend, or a removed backend has returned with another address. That has ended its override."
+        => "A change of the file has ended the override of `{target}` ({value}[, owner {owner}]).";
     INFO "client.blocked" ClientBlocked(client: &'a str, service: Option<&'a str>, duration: &'a str, by: &'a str, reason: Option<&'a str>, owner: Option<&'a str>)
         "An operator has blocked a client on this node. Only the log, the admin socket and clients with the token get `client` and `reason`."
         => "An operator has blocked `{client}`[ in `{service}`] ({duration}, by {by}[, owner {owner}])[: {reason}].";

@@ -24,6 +24,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(an_open_connection_outlives_the_removal_of_its_backend).long(),
     test_fn!(a_file_with_a_mistake_changes_nothing_and_is_reported),
     test_fn!(another_name_for_the_node_is_refused).long(),
+    test_fn!(a_new_weight_in_the_file_ends_its_override_and_the_reload_says_so),
     test_fn!(operator_overrides_stay).long(),
     test_fn!(a_check_that_is_added_counts_and_one_that_is_removed_does_not).long(),
     test_fn!(services_come_and_go_and_listen_elsewhere_while_clients_ask).long(),
@@ -348,6 +349,30 @@ fn another_name_for_the_node_is_refused(sandbox: Sandbox) -> Outcome {
     answers(&cluster, began, 50)?;
     assert_eq!(digest(ha1)?, before);
     assert_eq!(ha1.status()?["vips"][0]["base_priority"], 101);
+    Ok(())
+}
+
+fn a_new_weight_in_the_file_ends_its_override_and_the_reload_says_so(sandbox: Sandbox) -> Outcome {
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let [ha1, ha2] = [cluster.node("ha1")?, cluster.node("ha2")?];
+    ha2.command()
+        .args(["weight", "myweb/web1", "5"])
+        .succeed()?;
+    fs::write(
+        ha1.config(),
+        file(ha1)?.with_options("service.0.backend.0", "weight = 0"),
+    )?;
+    let printed = ha1.command().arg("reload").exit_with(&[0])?;
+    assert!(
+        printed.contains("ends the override of `myweb/web1`"),
+        "{printed}"
+    );
+    assert_eq!(backend(ha1, "web1")?["weight"], 0);
+    cluster.wait_for("the end on the other node, and its event", || {
+        backend(ha2, "web1").is_ok_and(|web1| web1["weight"] == 1)
+            && ha1.log_text().contains("override.ended")
+    })?;
     Ok(())
 }
 

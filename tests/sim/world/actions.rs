@@ -108,6 +108,7 @@ impl World {
             | Output::ResetClients(_)
             | Output::BackendChanged { .. }
             | Output::OverrideExpired { .. }
+            | Output::OverrideEndedByFile { .. }
             | Output::OverridesChanged { .. } => {
                 self.schedule_publication(index);
             }

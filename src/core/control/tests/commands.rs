@@ -3,7 +3,7 @@
 use super::client_orders::client;
 use super::*;
 use crate::AdminState::{Drain, Maint, Ready};
-use crate::{Caller, CommandRefusal, OverrideCommand, Owner};
+use crate::{Caller, CommandRefusal, OverrideCommand, Owner, StoredOverrides};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const SECOND: Duration = Duration::from_secs(1);
@@ -234,5 +234,73 @@ fn min_backends_is_the_number_of_servers_that_commands_leave() {
         let drains = names.iter().map(|name| state("ci", in_web(name), Drain));
         let succeeded = drains.filter(|drain| node.give(drain).is_ok());
         assert_eq!(succeeded.count(), accepted, "{names:?} {min_backends:?}");
+    }
+}
+
+/// The file of [`node`], with a change of the backend `a`.
+fn file_with(change: impl FnOnce(&mut BackendSettings)) -> Settings {
+    let mut file = settings(100, &["a", "b"], &[]);
+    change(&mut file.services[0].backends[0]);
+    file
+}
+
+/// The three ways in which a node gets a new file.
+const NEW_FILE: [fn(&mut TestNode, Settings); 3] = [
+    TestNode::reload,
+    |node, file| {
+        let stored = StoredOverrides::new(node.core.overrides(), node.now, 1);
+        node.core = Core::new(file, node.now);
+        node.core.load_overrides(stored, node.now, 1);
+    },
+    |node, file| {
+        let saved = node.core.save(node.now);
+        let inputs = node.core.overrides().iter().map(|(target, entry)| {
+            let (target, entry) = (target.clone(), entry.clone());
+            (Input::Override { target, entry }, node.now)
+        });
+        let inputs = inputs.collect();
+        node.core = Core::new(file, node.now);
+        node.core.restore(&saved, inputs, node.now);
+    },
+];
+
+#[test]
+fn a_changed_weight_in_the_file_ends_the_override_of_that_weight_for_good() {
+    let weight = |node: &TestNode| node.core.services()[0].backends()[0].weight();
+    for new_file in NEW_FILE {
+        for target in [in_web("a"), everywhere("a")] {
+            let mut node = node();
+            let configured = weight(&node);
+            node.give(&state("ci", target.clone(), Drain)).unwrap();
+            node.give(&command("ci", target, OverrideValue::Weight(Some(5))))
+                .unwrap();
+            new_file(&mut node, file_with(|a| a.rise += 1));
+            assert_eq!(weight(&node), 5);
+            new_file(&mut node, file_with(|a| a.weight = 9));
+            assert_eq!(weight(&node), 9);
+            new_file(&mut node, file_with(|_| ()));
+            assert_eq!((weight(&node), node.state_of_a()), (configured, Drain));
+        }
+    }
+}
+
+#[test]
+fn a_removed_backend_keeps_its_maintenance_if_it_returns_within_an_hour_at_its_address() {
+    for (away, is_moved, expected) in [
+        (HOUR - SECOND, false, Maint),
+        (SECOND, true, Ready),
+        (2 * HOUR, false, Ready),
+    ] {
+        let mut node = node();
+        node.give(&state("ci", in_web("a"), Maint)).unwrap();
+        node.reload(settings(100, &["b"], &[]));
+        node.now = node.now + away;
+        node.core.decide(node.now);
+        node.reload(file_with(|a| {
+            if is_moved {
+                a.address = BackendAddress::Fixed(address(77));
+            }
+        }));
+        assert_eq!(node.state_of_a(), expected, "{away:?}");
     }
 }

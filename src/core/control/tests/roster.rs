@@ -6,6 +6,7 @@ use crate::NodeInput;
 use crate::{PeerInput, StoredOverrides};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
+const HOUR: Duration = Duration::from_secs(3600);
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// A file with these seeds and backends.
@@ -264,6 +265,7 @@ fn a_drain_ends_with_its_backend_although_a_minority_is_dead_and_an_old_copy_arr
     node.reload(file(&[2, 3], &["a", "blue"]));
     node.drain(blue());
     node.reload(file(&[2, 3], &["a"]));
+    node.skip(HOUR + MINUTE);
     assert!(node.has_drain(), "this node may be the one that is cut off");
     node.receive_from(2, 2, |last| last.config = file(&[], &["a"]).config);
     node.reload(file(&[2, 3], &["a", "blue"]));
@@ -326,7 +328,7 @@ fn a_stored_drain_of_an_unknown_backend_ends_only_when_all_nodes_run_and_that_of
                 other.config = [1; 8];
                 other.hang_timeout = DAY;
             });
-            node.skip(MINUTE);
+            node.skip(HOUR);
         }
         assert_eq!(node.has_drain(), stays);
     }

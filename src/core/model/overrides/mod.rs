@@ -21,7 +21,7 @@ use strum::{EnumString, IntoStaticStr, VariantArray};
 pub use self::command::{CommandRefusal, OverrideCommand, TargetedOverride};
 pub use self::history::OverrideHistory;
 pub use self::owner::{Caller, MAX_OWNER_LABEL, Owner};
-pub use self::portable::{PortableOverride, StoredOverrides};
+pub use self::portable::{ConfiguredBackend, PortableOverride, StoredOverrides};
 pub use self::table::{AddressOverrides, MAX_OVERRIDES, MAX_TABLE_ENTRIES, Overrides};
 
 use crate::model::{MemberId, OverrideStamp, Time};
@@ -120,7 +120,7 @@ impl OverrideTarget {
         matches!(self, Self::Client { .. })
     }
 
-    const fn is_backend(&self) -> bool {
+    pub(crate) const fn is_backend(&self) -> bool {
         matches!(
             self,
             Self::Backend { .. } | Self::Everywhere { .. } | Self::Address { .. }

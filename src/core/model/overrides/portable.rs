@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Override, OverrideHistory, OverrideTarget, Overrides};
-use crate::model::Time;
+use crate::model::{BackendAddress, Time};
 
 /// An override whose expiry doesn't depend on a monotonic clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +28,17 @@ struct Timer {
     at_unix_ms: u64,
 }
 
+/// What a node's configuration has last had for a backend with an override.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfiguredBackend {
+    pub(crate) service: String,
+    pub(crate) backend: String,
+    pub(crate) address: BackendAddress,
+    pub(crate) weight: u16,
+    /// The present configuration lacks the backend.
+    pub(crate) is_removed: bool,
+}
+
 /// The content of a node's file of overrides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredOverrides {
@@ -37,6 +48,9 @@ pub struct StoredOverrides {
     pub history: OverrideHistory,
     /// The overrides, and the latest ends.
     pub overrides: Vec<PortableOverride>,
+    /// With these, a start notices a change of the configuration as a reload does.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backends: Vec<ConfiguredBackend>,
 }
 
 impl PortableOverride {
@@ -80,6 +94,7 @@ impl StoredOverrides {
             stored_unix_ms: wall_clock,
             history: overrides.history().clone(),
             overrides: overrides.iter().map(copy).collect(),
+            backends: overrides.configured.clone(),
         }
     }
 }

@@ -11,8 +11,8 @@ use std::ops::Bound::{Included, Unbounded};
 use ipnet::IpNet;
 
 use super::{
-    AdminState, Override, OverrideHistory, OverrideKind, OverrideStamp, OverrideTarget,
-    OverrideValue, Owner,
+    AdminState, ConfiguredBackend, Override, OverrideHistory, OverrideKind, OverrideStamp,
+    OverrideTarget, OverrideValue, Owner,
 };
 use crate::model::{MemberId, ServiceSettings, Time};
 
@@ -39,6 +39,8 @@ pub struct Overrides {
     pub(crate) history: OverrideHistory,
     /// The latest drain of a node whose drains don't apply for now.
     pub(crate) suspended: Option<OverrideStamp>,
+    /// The backends with an override in force. Each node has its own list.
+    pub(crate) configured: Vec<ConfiguredBackend>,
 }
 
 /// The backends that the entries of [`Overrides`] name.

@@ -184,8 +184,9 @@ impl Plan {
             self.last.vips[at] += 2;
             return self.reload("");
         }
-        let state = self.random.pick(&["drain", "maint"]);
-        self.run_anywhere(format!("{state} s{service}/{old}"));
+        let command = self.random.pick(&["drain", "maint", "weight"]);
+        let weight = if command == "weight" { " 2" } else { "" };
+        self.run_anywhere(format!("{command} s{service}/{old}{weight}"));
         if kind <= 2 {
             self.last.services[at].0 += 2;
         } else {
@@ -196,5 +197,9 @@ impl Plan {
         }
         // The server keeps its address, and loses its override.
         self.reload(" --force");
+        // The drain of a removed backend would end by itself only after an hour.
+        if command != "weight" {
+            self.run_anywhere(format!("ready s{service}/{old}"));
+        }
     }
 }
