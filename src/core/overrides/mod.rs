@@ -203,7 +203,7 @@ impl OverrideSchedule {
     pub(crate) fn apply_if_due(&mut self, vips: &mut Vips, around: &mut Surroundings<'_>) {
         let now = around.now;
         let node = &mut *around.node;
-        self.restored.update(node, now);
+        self.restored.update(node, vips, now);
         let suspended = std::mem::replace(&mut node.overrides.suspended, self.restored.own_drain);
         if suspended == self.restored.own_drain && self.apply_at.is_none_or(|at| now < at) {
             return;

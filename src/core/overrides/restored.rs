@@ -2,12 +2,13 @@
 //!
 //! Operators may have changed them while the node was off. A stale drain of a backend only costs
 //! capacity. But a drain of the node itself would leave the VIPs without a holder if no other node
-//! returns, so it is suspended until one does.
+//! returns that can hold them, so it is suspended until one does.
 
 use serde::{Deserialize, Serialize};
 
 use crate::local::NodeState;
 use crate::model::{AdminState, OverrideStamp, Time};
+use crate::vip::Vips;
 
 /// What is still uncertain about the overrides from a node's disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,18 +32,27 @@ impl RestoredOverrides {
         }
     }
 
-    /// Ends the suspension when the node has met the others, unless those are all drained or
-    /// witnesses, and one is still missing. It also ends with the last drain, and with a new one.
-    pub(super) fn update(&mut self, node: &NodeState, now: Time) {
+    /// Ends the suspension when the node has met the others, and they can take its VIPs. It also ends
+    /// with the last drain, with a new one, and if all nodes run and operators have drained them all.
+    pub(super) fn update(&mut self, node: &NodeState, vips: &Vips, now: Time) {
         if self.own_drain.is_none() {
             return;
         }
-        let has_successor = node.members.alive_or_suspect(now).any(|(_, member)| {
-            !member.advertisement().vips.is_empty()
-                && node.overrides.node_state(member.name(), now) == AdminState::Ready
-        });
+        let offers: Vec<_> = (node.members.alive_or_suspect(now))
+            .filter(|(_, one)| node.overrides.node_state(one.name(), now) == AdminState::Ready)
+            .flat_map(|(_, member)| &member.advertisement().vips)
+            .collect();
+        let mut held = vips.iter().filter(|vip| vip.is_holding()).peekable();
+        let has_successor = if held.peek().is_some() {
+            held.all(|vip| {
+                (offers.iter()).any(|one| one.vip == vip.id() && one.ineligibility.is_none())
+            })
+        } else {
+            // Without clients, the node can leave the VIPs to one that is still starting.
+            (offers.iter()).any(|one| one.starting || one.ineligibility.is_none())
+        };
         let has_met = self.stored_unix_ms.is_none();
-        let is_over = has_met && (has_successor || node.do_all_peers_run(now));
+        let is_over = has_met && (has_successor || offers.is_empty() && node.do_all_peers_run(now));
         self.own_drain =
             own_drain(node, now).filter(|one| !is_over && Some(*one) <= self.own_drain);
     }

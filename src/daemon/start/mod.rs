@@ -136,7 +136,9 @@ fn run_daemon(
     }
     let directory =
         StateDirectory::from_environment(&valid.node.identity.name, &config.cluster.name);
-    if let Err(error) = directory.provide(user.ids()) {
+    // The trial of a file with another `user` must not take the directory from the running daemon.
+    let is_trial = (inherited.predecessor.as_ref()).is_some_and(|old| old.is_trial);
+    if !is_trial && let Err(error) = directory.provide(user.ids()) {
         // The status has a note if the node can't write there.
         tracing::debug!(%error, "can't provide the state directory");
     }

@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
@@ -39,18 +39,33 @@ impl StateDirectory {
         &self.path
     }
 
-    /// Creates the directory, and gives it to the user and group that the daemon becomes. Another
-    /// directory than the default one changes only while it is empty: it may be `/tmp`.
+    /// Creates the directory, and gives it and the node's files to the user and group that the daemon
+    /// becomes. Another directory than the default one changes only if it has no other files: it may be
+    /// `/tmp`.
     pub(crate) fn provide(&self, owner: Option<(u32, u32)>) -> io::Result<()> {
         match DirBuilder::new().mode(0o700).create(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        if self.path == Path::new(DEFAULT_PATH) || fs::read_dir(&self.path)?.next().is_none() {
+        let (user, group) = owner.unzip();
+        let prefix = format!("{}.", self.prefix);
+        let entries = fs::read_dir(&self.path)?.collect::<io::Result<Vec<_>>>()?;
+        let (own, others): (Vec<_>, Vec<_>) = (entries.iter())
+            .partition(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
+        if self.path == Path::new(DEFAULT_PATH) || others.is_empty() {
             let directory = File::open(&self.path)?;
-            let (user, group) = owner.unzip();
             fchown(&directory, user, group)?;
             directory.set_permissions(Permissions::from_mode(0o700))?;
+        }
+        let files = own
+            .iter()
+            .flat_map(|entry| options().read(true).open(entry.path()));
+        for file in files {
+            // The daemon's user could have made a hard link to a file of root.
+            let metadata = file.metadata()?;
+            if metadata.is_file() && metadata.nlink() == 1 {
+                fchown(&file, user, group)?;
+            }
         }
         Ok(())
     }

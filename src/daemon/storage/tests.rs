@@ -1,7 +1,7 @@
 //! Tests of the state directory with real files.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::Path;
 
 use jiff::{SignedDuration, Timestamp};
@@ -220,19 +220,47 @@ fn the_file_of_events_stays_small_and_gives_the_same_log_also_after_a_step_of_th
 }
 
 #[test]
-fn only_a_new_or_empty_directory_is_closed_to_other_users() {
+fn only_a_directory_without_foreign_files_is_closed_to_other_users() {
     let (temporary, used) = with_example();
+    let (_own_temporary, own) = with_example();
     let mode = |directory: &StateDirectory| {
         directory.provide(None).unwrap();
         directory.path().metadata().unwrap().permissions().mode() & 0o777
     };
     let empty = directory_at(&temporary.path().join("empty"));
     fs::create_dir(empty.path()).unwrap();
-    for directory in [&used, &empty] {
+    for directory in [&used, &own, &empty] {
         fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
     }
     let new = directory_at(&temporary.path().join("new"));
-    assert_eq!([&used, &empty, &new].map(mode), [0o755, 0o700, 0o700]);
+    assert_eq!(
+        [&used, &own, &empty, &new].map(mode),
+        [0o755, 0o700, 0o700, 0o700]
+    );
+}
+
+#[test]
+#[allow(clippy::print_stderr, reason = "a skipped test says why")]
+fn a_new_user_gets_the_files_of_the_node_and_no_file_behind_a_link() {
+    let (temporary, directory) = with_example();
+    let [probe, linked, hard] = ["probe", "linked", "hard"].map(|name| temporary.path().join(name));
+    for path in [&probe, &linked, &hard] {
+        fs::write(path, "").unwrap();
+    }
+    if let Err(error) = chown(&probe, Some(1), Some(1)) {
+        return eprintln!("skipped: this user can't give a file away: {error}");
+    }
+    symlink(&linked, directory.file("tmp")).unwrap();
+    fs::hard_link(&hard, directory.file("lock")).unwrap();
+    directory.provide(Some((1, 1))).unwrap();
+    let paths = [
+        directory.file(overrides::FILE),
+        directory.file(events::FILE),
+        linked,
+        hard,
+    ];
+    let is_given = paths.map(|path| path.metadata().unwrap().uid() == 1);
+    assert_eq!(is_given, [true, true, false, false]);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
@@ -171,6 +171,9 @@ pub enum ClientError {
     /// The node has declined a reload, an upgrade or an `adopt`, and reports why.
     #[error(transparent)]
     Declined(ErrorReport),
+    /// The daemon has dropped the request, for example because a new one replaces it.
+    #[error(transparent)]
+    Dropped(Failure),
     /// No complete reply has arrived, or it is not that of a chinthe node.
     #[error(transparent)]
     Failed(#[from] Failure),
@@ -180,7 +183,7 @@ impl From<ClientError> for ErrorReport {
     fn from(error: ClientError) -> Self {
         let hint = match error {
             ClientError::Declined(report) => return report,
-            ClientError::Failed(failure) => return failure.into(),
+            ClientError::Failed(failure) | ClientError::Dropped(failure) => return failure.into(),
             ClientError::Refused { ref detail, .. } if detail.is_empty() => {
                 "the node may run another version of chinthe"
             }
@@ -312,9 +315,12 @@ pub fn set_override(
     order: &OverrideRequest,
 ) -> Result<OverrideReply, ClientError> {
     let timeout = operator_api::LONGEST_OVERRIDE + REQUEST_TIMEOUT;
-    let post =
-        Request::post("/api/v1/administration").header(header::CONTENT_TYPE, "application/json");
-    parse(target, &request(timeout, target, post, order.to_json())?)
+    let reply = repeat_if_dropped(|| {
+        let post = Request::post("/api/v1/administration")
+            .header(header::CONTENT_TYPE, "application/json");
+        request(timeout, target, post, order.to_json())
+    });
+    parse(target, &reply?)
 }
 
 /// Reloads the configuration of a node, or of the cluster. Blocks for up to 33 s.
@@ -417,12 +423,15 @@ fn parse<T: DeserializeOwned>(target: &AdminServer, json: &str) -> Result<T, Cli
 }
 
 fn not_a_node(target: &AdminServer, error: &dyn Display) -> ClientError {
+    foreign_server(target, error).into()
+}
+
+fn foreign_server(target: &AdminServer, error: &dyn Display) -> Failure {
     let hint = "use the port of `admin.listen`, 7781 by default, and `https://` if the port has a certificate";
     Failure::new(
         format!("the server at `{target}` is not a chinthe node: {error}"),
         hint,
     )
-    .into()
 }
 
 fn no_answer(target: &AdminServer) -> ClientError {
@@ -437,7 +446,31 @@ fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, Clien
 }
 
 fn get(target: &AdminServer, path: &str) -> Result<String, ClientError> {
-    request(REQUEST_TIMEOUT, target, Request::get(path), String::new())
+    repeat_if_dropped(|| request(REQUEST_TIMEOUT, target, Request::get(path), String::new()))
+}
+
+/// Sends a request that is safe to repeat. In an upgrade, the new daemon gets the one that the old daemon
+/// has dropped, because both have the same listeners.
+fn repeat_if_dropped(
+    send: impl Fn() -> Result<String, ClientError>,
+) -> Result<String, ClientError> {
+    const REPETITIONS: usize = 3;
+    const PAUSE: Duration = Duration::from_millis(100);
+    let began = Instant::now();
+    let first = match send() {
+        Err(ClientError::Dropped(failure)) => failure,
+        result => return result,
+    };
+    for _ in (0..REPETITIONS).take_while(|_| began.elapsed() < REQUEST_TIMEOUT) {
+        std::thread::park_timeout(PAUSE);
+        match send() {
+            Err(ClientError::Dropped(_)) => {}
+            // The node has stopped. Only the first error shows that it may have got the request.
+            Err(ClientError::Failed(_)) => break,
+            result => return result,
+        }
+    }
+    Err(first.into())
 }
 
 /// Sends one request, and returns the complete body of its reply.
@@ -518,18 +551,24 @@ async fn send(
         .send_request(request)
         .await
         .map_err(|error| match target.address {
-            ServerAddress::Socket(_) if !error.is_parse() => Failure::new(
+            _ if error.is_parse() => not_a_node(target, &error),
+            ServerAddress::Socket(_) => ClientError::Dropped(Failure::new(
                 format!("the daemon at `{target}` has ended before it answered"),
                 SEE_LOG,
-            )
-            .into(),
-            _ => not_a_node(target, &error),
+            )),
+            _ => ClientError::Dropped(foreign_server(target, &error)),
         })?;
     let status = reply.status();
     if status == StatusCode::OK {
         return Ok(reply);
     }
+    let is_dropped = status == StatusCode::SERVICE_UNAVAILABLE
+        && reply.headers().contains_key(header::RETRY_AFTER);
     let detail = problem_detail(&read_body(target, reply).await?).unwrap_or_default();
+    if is_dropped {
+        let message = format!("the node at `{target}` {}", refusal(status, &detail));
+        return Err(ClientError::Dropped(Failure::new(message, SEE_LOG)));
+    }
     Err(ClientError::Refused {
         target: target.address.clone(),
         status,
@@ -703,6 +742,28 @@ mod tests {
                 .to_string();
             assert!(error.contains(expected), "{error}");
         }
+    }
+
+    #[test]
+    fn a_command_that_a_replaced_daemon_has_dropped_is_sent_again() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let port = listener.local_addr().expect("it is bound").port();
+        thread::spawn(move || {
+            for reply in [
+                "",
+                "HTTP/1.1 503 Oh\r\nRetry-After: 1\r\nContent-Length: 0\r\n\r\n",
+                "HTTP/1.1 200 OK\r\nContent-Length: 16\r\n\r\n{\"overrides\":[]}",
+            ] {
+                let (mut stream, _) = listener.accept().expect("a client connects");
+                assert!(stream.read(&mut [0; 1024]).expect("a request") > 0);
+                stream
+                    .write_all(reply.as_bytes())
+                    .expect("the client waits");
+            }
+        });
+        let drain = OverrideRequest::parse(br#"{"target":{"node":"ha1"},"state":"drain"}"#);
+        let reply = set_override(&tcp("127.0.0.1", port).into(), &drain.expect("it is valid"));
+        assert_eq!(reply.expect("the third reply"), OverrideReply::default());
     }
 
     #[test]

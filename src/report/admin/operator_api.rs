@@ -12,7 +12,9 @@ use super::access::Operator;
 use super::daemon::{
     AdoptRequest, Daemon, Listed, OverrideRefused, QUESTION_TIMEOUT, ReloadResult,
 };
-use super::http::{JSON, Reply, closing, is_media_type, json, parameter, problem, reply};
+use super::http::{
+    JSON, Reply, closing, is_media_type, json, parameter, problem, reply, with_header,
+};
 use super::overrides::OverrideRequest;
 use crate::status::ClientFilter;
 use chinthe_cluster::CONFIRMATION_TIMEOUT;
@@ -99,8 +101,13 @@ pub(super) async fn set_override(
         Some(Err(
             failed @ (OverrideRefused::Unconfirmed(_) | OverrideRefused::OtherVersion(_)),
         )) => problem(StatusCode::GATEWAY_TIMEOUT, &failed.to_string()),
-        None => unavailable(
-            "the node is too busy or is stopping, so the override may be set or not: try again",
+        // A daemon that is being replaced drops its requests. The new one takes the next.
+        None => with_header(
+            unavailable(
+                "the node is too busy or is stopping, so the override may be set or not: try again",
+            ),
+            header::RETRY_AFTER,
+            "1",
         ),
     }
 }

@@ -194,10 +194,14 @@ fn a_kill_at_each_step_of_a_write_leaves_the_earlier_or_the_later_overrides(
     for ((call, number, is_written), weight) in steps.into_iter().zip(11..) {
         let daemon = ha1.daemon()?;
         let mut strace = disturb_disk(&lab, ha1, &format!("{call}:signal=KILL:when={number}"))?;
-        let mut command = ha1.command();
-        command
-            .args(["weight", "myweb/web1", &weight.to_string()])
-            .exit_with(&[1])?;
+        // A command would send its request again, to the next daemon.
+        let body = format!(r#"{{"target":{{"backend":"myweb/web1"}},"weight":{weight}}}"#);
+        let mut curl = ha1.machine().command("curl");
+        curl.args(["--unix-socket", "/run/chinthe/admin.sock", "--data", &body])
+            .args(["--header", "Content-Type: application/json"])
+            .arg("http://localhost/api/v1/administration");
+        // curl's exit status for an empty reply, and for a reset.
+        curl.exit_with(&[52, 56])?;
         strace.wait()?;
         lab.wait_for("the next daemon", WAIT_TIMEOUT, || {
             ha1.daemon().is_ok_and(|next| next != daemon) && is_ready(ha1)

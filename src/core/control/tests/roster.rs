@@ -348,7 +348,8 @@ fn a_node_ignores_its_stored_drain_until_another_one_can_hold_the_vips_or_all_ru
         |node: &TestNode| node.core.overrides().node_state("ha1", node.now) == AdminState::Drain;
     let own = || OverrideTarget::Node { node: "ha1".into() };
     let meet = |node: &mut TestNode, host: u8, has_vips: bool| {
-        let vips = node.core.build_extra_advertisement(node.now).vips;
+        let mut vips = node.core.build_extra_advertisement(node.now).vips;
+        vips[0].ineligibility = None;
         node.receive_from(host.into(), host, |other| {
             other.hang_timeout = DAY;
             other.vips = if has_vips { vips } else { Vec::new() };
@@ -397,6 +398,29 @@ fn a_node_ignores_its_stored_drain_until_another_one_can_hold_the_vips_or_all_ru
         entry,
     });
     assert!(is_drained(&node), "a new command applies at once");
+}
+
+#[test]
+fn a_node_that_serves_despite_its_stored_drain_keeps_its_vip_until_another_one_is_eligible() {
+    let mut drained = TestNode::holding(file(&[], &["a"]));
+    let eligible = drained.core.build_extra_advertisement(drained.now).vips;
+    drained.drain(OverrideTarget::Node { node: "ha1".into() });
+    let stored = StoredOverrides::new(drained.core.overrides(), drained.now, 1000);
+    let mut node = TestNode::holding(file(&[], &["a"]));
+    node.core.load_overrides(stored, node.now, 2000);
+    for (starting, ineligibility, expected) in [
+        (true, Some(Cause::Ineligible), AdminState::Ready),
+        (false, Some(Cause::Ineligible), AdminState::Ready),
+        (false, None, AdminState::Drain),
+    ] {
+        node.receive_from(2, 2, |other| {
+            other.vips.clone_from(&eligible);
+            other.vips[0].state = VipState::Backup;
+            (other.vips[0].starting, other.vips[0].ineligibility) = (starting, ineligibility);
+        });
+        node.handle(Input::Node(NodeInput::Synced));
+        assert_eq!(node.core.overrides().node_state("ha1", node.now), expected);
+    }
 }
 
 #[test]

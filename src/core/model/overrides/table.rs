@@ -114,8 +114,14 @@ impl Overrides {
     /// Removes the entries without an effect, except for the latest `kept` ones. Returns whether
     /// there were more.
     pub(crate) fn evict_obsolete(&mut self, kept: usize, now: Time) -> bool {
-        let obsolete =
-            (self.entries.iter()).filter(|(key, entry)| !self.has_effect(key, entry, now));
+        // An eviction ends an override on all nodes, so it must not rest on this node's wall clock
+        // alone. It waits for the stamp of a command from after the override's end.
+        let last_command = self.history.latest();
+        let may_last = |entry: &Override| {
+            entry.is_expiry_estimated && entry.expires_unix_ms > Some(last_command)
+        };
+        let obsolete = (self.entries.iter())
+            .filter(|(key, entry)| !may_last(entry) && !self.has_effect(key, entry, now));
         let mut obsolete: Vec<_> = obsolete.map(|(key, entry)| (entry.stamp, key)).collect();
         obsolete.sort_unstable();
         obsolete.truncate(obsolete.len().saturating_sub(kept));

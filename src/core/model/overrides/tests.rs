@@ -280,6 +280,20 @@ fn a_copy_lasts_until_its_time_and_never_longer_than_it_had_left() {
 }
 
 #[test]
+fn an_override_that_only_a_wall_clock_shows_as_over_is_evicted_after_a_later_command() {
+    let entry = Override {
+        expires_unix_ms: Some(60_000),
+        is_expiry_estimated: true,
+        ..timed(set_state(Maint, 1, 1), Duration::ZERO)
+    };
+    for (last_command, is_evicted) in [(59_999, false), (60_000, true)] {
+        let later = (backend("web2"), set_state(Drain, last_command, 1));
+        let mut overrides = table([(web1(), entry.clone()), later]);
+        assert_eq!(overrides.evict_obsolete(0, NOW), is_evicted);
+    }
+}
+
+#[test]
 fn an_exact_expiry_corrects_an_estimate_and_another_estimate_does_not() {
     let entry = |(seconds, is_expiry_estimated)| Override {
         is_expiry_estimated,
