@@ -781,6 +781,30 @@ fn a_duration_can_have_a_fraction_and_a_port_needs_no_address() {
 }
 
 #[test]
+fn a_duration_can_have_days_several_units_and_their_longer_names() {
+    let parse = |text| config::parse_duration(text, Duration::ZERO, Duration::from_secs(1 << 30));
+    for (text, milliseconds) in [
+        ("7d", 604_800_000),
+        ("1h30m", 5_400_000),
+        ("1h 30min", 5_400_000),
+        ("30min", 1_800_000),
+        ("100000s", 100_000_000),
+        ("0.30000000000000004s", 300),
+    ] {
+        assert_eq!(
+            parse(text),
+            Ok(Duration::from_millis(milliseconds)),
+            "{text}"
+        );
+    }
+    for text in [
+        "", "-1s", "1s ago", "1,500ms", "1:30:00", "1mo", "1h30", "PT1H", "1.s", "1é",
+    ] {
+        assert!(parse(text).is_err(), "{text}");
+    }
+}
+
+#[test]
 fn an_ipv4_client_in_the_notation_of_ipv6_is_that_ipv4_client() {
     let lists = "allow = ['::ffff:10.0.0.0/104']\ndeny = ['::ffff:10.0.0.1']\n\
                  accept_proxy = ['::ffff:a00:2']\nlisten";

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Parser, Subcommand};
 use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use strum::VariantNames;
 
 use crate::tools::apply::{ApplyArguments, PROTOCOL, RolloutArguments};
@@ -545,9 +546,15 @@ pub(super) struct EventsArguments {
     /// Continue with new events until Ctrl-C
     #[arg(long, short)]
     pub(super) follow: bool,
-    /// Only events of the last `30m` or `1h`, or from a time such as `2026-11-22T10:00:00Z`
-    #[arg(long, value_name = "TIME", value_parser = parse_since)]
-    pub(super) since: Option<jiff::Timestamp>,
+    /// Only events of the last `30m` or `1h`, or from a date or time in UTC, such as `2026-11-22` or `2026-11-22T10:00`
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub(super) since: Option<Timestamp>,
+    /// Only events before this time, which is written as for `--since`
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "follow")]
+    pub(super) until: Option<Timestamp>,
+    /// Only the events about this service, its backends and its overrides
+    #[arg(long, value_name = "SERVICE")]
+    pub(super) service: Option<String>,
     /// Only the events of this node
     #[arg(long, value_name = "NODE")]
     pub(super) node: Option<String>,
@@ -681,14 +688,12 @@ fn parse_weight(text: &str) -> Result<Weight, &'static str> {
 /// The options of all commands that set an override.
 #[derive(Debug, Args)]
 pub(super) struct OverrideArguments {
-    /// End the change after this time, such as `30m` or `2h`; without it a move lasts 10 minutes,
-    /// and other changes stay
+    // `help.rs` has each command's text for this and for `--force`.
     #[arg(long = "for", value_name = "DURATION")]
     pub(super) duration: Option<String>,
     /// Why you make the change; status, page and events show it
     #[arg(long, value_name = "TEXT")]
     pub(super) reason: Option<String>,
-    /// Also if the node refuses the change as harmful; `ready` and `unblock` then end the overrides of all owners
     #[arg(long)]
     pub(super) force: bool,
     /// Print the overrides of the backend, node, VIP or client as JSON, and all other text to standard error
@@ -722,15 +727,17 @@ pub(super) struct ForgetArguments {
     pub(super) node: TargetArguments,
 }
 
-/// The value of `--since`: a time in the format of the events, or a duration before now.
-fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
+/// The value of `--since` and `--until`: a time, a date, or a duration before now. Without an offset it is
+/// in UTC, like the events.
+fn parse_time(text: &str) -> Result<Timestamp, &'static str> {
     let ago = || {
         Timestamp::now()
             .checked_sub(parse_duration(text, Duration::ZERO, NEVER).ok()?)
             .ok()
     };
-    text.parse().ok().or_else(ago).ok_or(
-        "use a duration such as `90s`, `30m` or `48h`, or a time such as `2026-11-22T10:00:00Z`",
+    let in_utc = || TimeZone::UTC.to_timestamp(text.parse().ok()?).ok();
+    text.parse().ok().or_else(in_utc).or_else(ago).ok_or(
+        "use a duration such as `90s`, `30m` or `2d`, a date such as `2026-11-22`, or a time such as `2026-11-22T10:00:00Z`",
     )
 }
 
@@ -834,6 +841,18 @@ mod tests {
             parse("chinthe move vi_1 ha2 --home").err(),
             Some(ErrorKind::ArgumentConflict)
         );
+    }
+
+    #[test]
+    fn a_time_can_be_a_date_and_is_in_utc_without_an_offset() {
+        for (text, expected) in [
+            ("2026-11-22", "2026-11-22T00:00:00Z"),
+            ("2026-11-22 10:30", "2026-11-22T10:30:00Z"),
+            ("2026-11-22T10:30:00+01:00", "2026-11-22T09:30:00Z"),
+        ] {
+            assert_eq!(parse_time(text).ok(), expected.parse().ok(), "{text}");
+        }
+        assert!(parse_time("1d").is_ok() && parse_time("2026-13-01").is_err());
     }
 
     #[test]

@@ -100,6 +100,16 @@ fn follow(target: &AdminServer, mut last_id: u64, events: &SyncSender<StoredEven
     }
 }
 
+/// An override or a block for all services is about each one.
+fn is_about_service(record: &Record, name: &str) -> bool {
+    let text = |field| record.fields.get(field).and_then(|value| value.as_str());
+    let of_target = || Some(text("target")?.split_once('/')?.0);
+    match text("service").or_else(of_target) {
+        Some(service) => service == name || service == "*",
+        None => record.is_about_block(),
+    }
+}
+
 /// Waits for an event, and for those that follow it closely.
 fn next_batch(events: &Receiver<StoredEvent>) -> Option<Vec<StoredEvent>> {
     let mut batch = vec![events.recv().ok()?];
@@ -147,8 +157,18 @@ impl Printer<'_> {
     }
 
     fn is_selected(&self, record: &Record) -> bool {
-        let EventsArguments { since, node, .. } = self.arguments;
+        let EventsArguments {
+            since,
+            until,
+            node,
+            service,
+            ..
+        } = self.arguments;
         since.is_none_or(|since| record.at >= since)
+            && until.is_none_or(|until| record.at < until)
+            && service
+                .as_ref()
+                .is_none_or(|service| is_about_service(record, service))
             && node.as_ref().is_none_or(|node| node == record.node())
     }
 

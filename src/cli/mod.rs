@@ -56,7 +56,7 @@ pub fn main() -> ExitCode {
 
 /// The commands with their options and help texts. The tests compare the documentation with them.
 pub fn definition() -> clap::Command {
-    help::group_commands(Arguments::command())
+    help::group_commands(help::describe_override_options(Arguments::command()))
 }
 
 /// glibc loads the modules that /etc/nsswitch.conf names, and some of them crash in a static

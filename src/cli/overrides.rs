@@ -1,6 +1,7 @@
 //! `chinthe drain`, `maint`, `ready`, `weight`, `move`, `block` and `unblock`: set operator overrides.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::admin_target;
@@ -21,7 +22,9 @@ use chinthe_report::admin::{
     parse_override_duration, parse_owner, parse_reason, parse_vip, target_text,
 };
 use chinthe_report::status::goal::Goal;
-use chinthe_report::status::{Backend, Endpoint, MemberState, ProblemKind, Status, Verdict, list};
+use chinthe_report::status::{
+    Backend, ClientFilter, Connection, Endpoint, MemberState, ProblemKind, Status, Verdict, list,
+};
 
 /// A moved VIP stays for this time by default. A forgotten move would surprise the next operator.
 const MOVE_DURATION: &str = "10m";
@@ -60,7 +63,9 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
     let Some(node) = &arguments.state.node else {
         let status = admin::fetch_status_of(&target, name)?;
         warn_of_last_backend(&status, name, |target| format!("ready {target}"));
-        if arguments.wait {
+        if arguments.wait && is_unused(&target, &status, name) {
+            say(&format!("open connections to {name}: 0\n"))?;
+        } else if arguments.wait {
             wait_until_unused(&target, name, say)?;
         }
         return Ok(());
@@ -109,6 +114,34 @@ fn warn_of_marked_spares(status: &Status, drained: &str) {
             ));
         }
     }
+}
+
+/// Whether each node answers that it has no connection to the drained backends `SERVICE/BACKEND`. That is
+/// seconds faster than the counts in the `status`.
+fn is_unused(target: &AdminServer, status: &Status, name: &str) -> bool {
+    let mut parts = name.split('/').map(str::to_owned);
+    let filter = ClientFilter {
+        service: parts.next().filter(|service| service != "*"),
+        ..ClientFilter::default()
+    };
+    let backend = parts.next();
+    let address: Option<SocketAddr> = parts.next().and_then(|text| text.parse().ok());
+    // The lists lack the connections that the kernel forwards, and those that an upgrade is moving.
+    let mut services = status
+        .services
+        .iter()
+        .filter(|one| filter.has_service(&one.name));
+    !services.any(|service| service.is_forwarded)
+        && uses_of(status, name).iter().all(|(.., open)| *open == 0)
+        && admin::fetch_connections(target, &filter).is_ok_and(|(_, list)| {
+            // A client without a backend may be connecting to this one.
+            let is_other = |one: &Connection| {
+                one.backend_address.is_some_and(|used| {
+                    one.backend != backend || address.is_some_and(|own| own != used)
+                })
+            };
+            list.missing.is_empty() && !list.truncated && list.connections.iter().all(is_other)
+        })
 }
 
 /// Returns when no node has a connection to the drained backends `SERVICE/BACKEND`.

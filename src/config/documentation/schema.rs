@@ -54,7 +54,7 @@ fn values(kind: Kind, path: &str) -> Value {
         }
         Kind::Duration(_, most) => {
             let never = if most == NEVER { "|never" } else { "" };
-            json!({ "type": "string", "pattern": format!("^([0-9]+([.][0-9]+)?(us|ms|s|m|h){never})$") })
+            json!({ "type": "string", "pattern": format!("^(([0-9]+([.][0-9]+)? *(ns|nsecs?|nanos?|us|usecs?|micros?|ms|msecs?|millis?|(nano|micro|milli)?seconds?|s|secs?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|wks?|weeks?) *)+{never})$") })
         }
         Kind::OrOff(other) => json!({ "anyOf": [values(*other, path), { "const": "off" }] }),
         Kind::Word(words) => json!({ "type": "string", "enum": words }),

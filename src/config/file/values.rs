@@ -6,6 +6,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use jiff::SpanRelativeTo;
+use jiff::fmt::friendly::SpanParser;
 use toml::de::DeValue;
 
 use crate::errors::{Failure, did_you_mean, shown};
@@ -310,35 +312,24 @@ fn duration_within(written: &str, least: Duration, most: Duration) -> Result<Dur
     if written == "never" && most == NEVER {
         return Ok(NEVER);
     }
-    let units = "write a number with us, ms, s, m or h: \"100ms\", \"2s\"";
-    let number = written.trim_end_matches(|c: char| !c.is_ascii_digit());
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    let bad = || Failure::new(format!("{} is not a duration", shown(written)), units);
-    if !is_number(whole) || !is_number(fraction) {
-        return Err(bad());
-    }
-    let scale: u64 = match &written[number.len()..] {
-        "us" => 1,
-        "ms" => 1_000,
-        "s" => 1_000_000,
-        "m" => 60_000_000,
-        "h" => 3_600_000_000,
-        "" => {
-            return Err(Failure::new(
-                format!("{} has no unit", shown(written)),
-                units,
-            ));
+    let units = "write a number with us, ms, s, m, h or d: \"100ms\", \"2s\", \"1h30m\"";
+    let found = read_duration(written);
+    if found.is_none() {
+        // With single digits, a duration that is only too long for the library can be read.
+        let mut shape: Vec<_> = written.chars().collect();
+        shape.dedup_by(|next, first| next.is_ascii_digit() && first.is_ascii_digit());
+        let shape = String::from_iter(shape);
+        if read_duration(&shape).is_none() {
+            let lacks_unit = read_duration(&format!("{shape}s")).is_some()
+                && shape.ends_with(|last: char| last.is_ascii_digit());
+            let mistake = if lacks_unit {
+                "has no unit"
+            } else {
+                "is not a duration"
+            };
+            return Err(Failure::new(format!("{} {mistake}", shown(written)), units));
         }
-        _ => return Err(bad()),
-    };
-    // Parts of a microsecond are dropped.
-    let digits = fraction.bytes().rev().map(|digit| u64::from(digit - b'0'));
-    let part = digits.fold(0, |part, digit| (part + digit * scale) / 10);
-    let found = whole
-        .parse::<u64>()
-        .ok()
-        .and_then(|n| n.checked_mul(scale)?.checked_add(part))
-        .map(Duration::from_micros);
+    }
     let range = || format!("use {} to {}", duration_text(least), duration_text(most));
     match found {
         Some(found) if found < least => Err(Failure::new(
@@ -351,6 +342,28 @@ fn duration_within(written: &str, least: Duration, most: Duration) -> Result<Dur
             range(),
         )),
     }
+}
+
+/// Reads `7d`, `1h30m`, `30min` or `1.5s`. A day has 24 hours, and parts of a microsecond are dropped.
+fn read_duration(written: &str) -> Option<Duration> {
+    /// The library takes no longer fraction, but a program can print one.
+    const MAX_FRACTION: usize = 9;
+    // The library also takes signs and `1:30:00`, and would read `1,500ms` as 1.5 ms.
+    let is_plain = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'z' | b'.' | b' ');
+    if !written.bytes().all(is_plain) {
+        return None;
+    }
+    let mut text = written.to_owned();
+    if let Some(point) = text.find('.') {
+        let digits = text[point + 1..]
+            .bytes()
+            .take_while(u8::is_ascii_digit)
+            .count();
+        text.drain(point + 1 + digits.min(MAX_FRACTION)..point + 1 + digits);
+    }
+    let span = SpanParser::new().parse_span(&text).ok()?;
+    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    Some(Duration::from_micros(duration.as_micros().try_into().ok()?))
 }
 
 fn is_number(text: &str) -> bool {
@@ -395,9 +408,17 @@ fn with_prefix(text: &str, least: u8, hint: &str) -> Result<(IpAddr, Option<u8>)
     }
 }
 
-/// Reads a client's address, or a network such as `10.0.0.0/8`. The result has no host bits.
+/// Reads a client's address, or a network such as `10.0.0.0/8`. The result has no host bits. An address
+/// may have its port or brackets, as in a log.
 pub fn parse_network(text: &str) -> Result<IpNet, Failure> {
-    Ok(crate::model::canonical_network(network(text)?).trunc())
+    let in_brackets = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    let found = match text.parse::<SocketAddr>() {
+        Ok(with_port) => with_port.ip().into(),
+        Err(_) => network(in_brackets.unwrap_or(text))?,
+    };
+    Ok(crate::model::canonical_network(found).trunc())
 }
 
 fn network(text: &str) -> Result<IpNet, Failure> {

@@ -206,6 +206,16 @@ fn a_deployment_leaves_the_maintenance_of_another_owner(sandbox: Sandbox) -> Out
     }
     assert_eq!(deploy("ready --force", 0)?, "myweb/web1: ready\n");
     assert!(all_show(&lab, "web1", "ready"));
+    assert!(
+        deploy("drain --wait --for 1h30m", 0)?.ends_with("open connections to myweb/web1: 0\n")
+    );
+    let events = |filter: [&str; 2]| ha2.command().arg("events").args(filter).succeed();
+    let of_service = events(["--service", "myweb"])?;
+    assert!(
+        of_service.contains("owner socket:ci") && !of_service.contains("member."),
+        "{of_service}"
+    );
+    assert_eq!(events(["--until", "1d"])?, "");
     Ok(())
 }
 
