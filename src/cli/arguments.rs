@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Parser, Subcommand};
 use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use strum::VariantNames;
 
 use crate::tools::apply::{ApplyArguments, PROTOCOL, RolloutArguments};
@@ -135,7 +136,7 @@ Examples:
     /// Refuse a client on all nodes, and end its connections
     #[command(after_help = "\
 It acts in the proxy, and doesn't apply to `forward = \"kernel\"` and `local_ports`. With `accept_proxy`, the address in the header counts. \
-A network that has all present clients of a service needs `--force`.
+A network needs `--force` if it has all present clients of a service, or is wider than /16, or /32 for IPv6.
 Exit status: 0 done; 1 nothing was changed, or a node has not confirmed the change.
 
 Examples:
@@ -144,8 +145,8 @@ Examples:
     Block(BlockArguments),
     /// End a block
     #[command(after_help = "\
-Without a service, it also ends the blocks of that address or network in single services.
-Exit status: 0 done; 1 nothing was changed, or a node has not confirmed the change.
+It ends the block of your owner, and names those that remain. Without a service, it also ends your blocks of that address or network in single services.
+Exit status: 0 done; 1 nothing was changed, only other owners have a block, or a node has not confirmed the change.
 
 Examples:
   chinthe unblock 192.0.2.7
@@ -175,6 +176,7 @@ A backend: open connections and health checks continue. `--wait` counts the conn
 A node: other nodes take over its VIPs, and the command returns when they have. It prints how many connections \
 continue on the drained node: those of services and at `local_ports`, for 5 minutes or their `drain_timeout`. The node holds no VIP, but continues to check the backends and to vote.
 
+A backend needs `--force` if its service would have fewer usable servers than `min_backends`, by default one of several.
 `chinthe ready` ends it.
 Exit status: 0 done; 1 refused, a node has not confirmed the drain, or a VIP has not moved. Unless it was refused, the drain stays.
 
@@ -197,8 +199,8 @@ Examples:
     Maint(DrainArguments),
     /// End drain or maint
     #[command(after_help = "\
-For a node, the command returns when the node can hold VIPs again and has those that return to it.
-Exit status: 0 done; 1 nothing was changed, a node has not confirmed the change, or a VIP has not moved.
+It ends the override of your owner, and names those that remain. For a node, the command returns when the node can hold VIPs again and has those that return to it.
+Exit status: 0 done; 1 nothing was changed, only other owners have an override, one remains with `--wait`, a node has not confirmed the change, or a VIP has not moved.
 
 Examples:
   chinthe ready myweb/web1
@@ -514,6 +516,8 @@ pub(super) struct ConnectionsArguments {
     pub(super) common: ClientsArguments,
 }
 
+const OWNER_HELP: &str = "Whose override this is, such as the name of a pipeline; at the admin socket, the user behind `sudo` by default";
+
 #[derive(Debug, Args)]
 pub(super) struct BlockArguments {
     /// The client's address, or a network such as `192.0.2.0/24`
@@ -522,6 +526,8 @@ pub(super) struct BlockArguments {
     /// Name of the service; all services without it
     #[arg(value_name = "SERVICE")]
     pub(super) service: Option<String>,
+    #[arg(long, value_name = "NAME", help = OWNER_HELP)]
+    pub(super) owner: Option<String>,
     #[command(flatten)]
     pub(super) common: OverrideArguments,
 }
@@ -540,9 +546,15 @@ pub(super) struct EventsArguments {
     /// Continue with new events until Ctrl-C
     #[arg(long, short)]
     pub(super) follow: bool,
-    /// Only events of the last `30m` or `1h`, or from a time such as `2026-11-22T10:00:00Z`
-    #[arg(long, value_name = "TIME", value_parser = parse_since)]
-    pub(super) since: Option<jiff::Timestamp>,
+    /// Only events of the last `30m` or `1h`, or from a date or time in UTC, such as `2026-11-22` or `2026-11-22T10:00`
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub(super) since: Option<Timestamp>,
+    /// Only events before this time, which is written as for `--since`
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "follow")]
+    pub(super) until: Option<Timestamp>,
+    /// Only the events about this service, its backends and its overrides
+    #[arg(long, value_name = "SERVICE")]
+    pub(super) service: Option<String>,
     /// Only the events of this node
     #[arg(long, value_name = "NODE")]
     pub(super) node: Option<String>,
@@ -582,6 +594,8 @@ pub(super) struct StateArguments {
     /// A node instead of a backend
     #[arg(long, value_name = "NODE")]
     pub(super) node: Option<String>,
+    #[arg(long, value_name = "NAME", help = OWNER_HELP)]
+    pub(super) owner: Option<String>,
     #[command(flatten)]
     pub(super) common: OverrideArguments,
 }
@@ -674,15 +688,12 @@ fn parse_weight(text: &str) -> Result<Weight, &'static str> {
 /// The options of all commands that set an override.
 #[derive(Debug, Args)]
 pub(super) struct OverrideArguments {
-    /// End the change after this time, such as `30m` or `2h`; without it a move lasts 10 minutes,
-    /// and other changes stay
+    // `help.rs` has each command's text for this and for `--force`.
     #[arg(long = "for", value_name = "DURATION")]
     pub(super) duration: Option<String>,
     /// Why you make the change; status, page and events show it
     #[arg(long, value_name = "TEXT")]
     pub(super) reason: Option<String>,
-    /// Also if a timed change replaces one without an end, if a VIP would not be served without a
-    /// drained node, or if a block has all clients of a service
     #[arg(long)]
     pub(super) force: bool,
     /// Print the overrides of the backend, node, VIP or client as JSON, and all other text to standard error
@@ -716,15 +727,17 @@ pub(super) struct ForgetArguments {
     pub(super) node: TargetArguments,
 }
 
-/// The value of `--since`: a time in the format of the events, or a duration before now.
-fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
+/// The value of `--since` and `--until`: a time, a date, or a duration before now. Without an offset it is
+/// in UTC, like the events.
+fn parse_time(text: &str) -> Result<Timestamp, &'static str> {
     let ago = || {
         Timestamp::now()
             .checked_sub(parse_duration(text, Duration::ZERO, NEVER).ok()?)
             .ok()
     };
-    text.parse().ok().or_else(ago).ok_or(
-        "use a duration such as `90s`, `30m` or `48h`, or a time such as `2026-11-22T10:00:00Z`",
+    let in_utc = || TimeZone::UTC.to_timestamp(text.parse().ok()?).ok();
+    text.parse().ok().or_else(in_utc).or_else(ago).ok_or(
+        "use a duration such as `90s`, `30m` or `2d`, a date such as `2026-11-22`, or a time such as `2026-11-22T10:00:00Z`",
     )
 }
 
@@ -828,6 +841,18 @@ mod tests {
             parse("chinthe move vi_1 ha2 --home").err(),
             Some(ErrorKind::ArgumentConflict)
         );
+    }
+
+    #[test]
+    fn a_time_can_be_a_date_and_is_in_utc_without_an_offset() {
+        for (text, expected) in [
+            ("2026-11-22", "2026-11-22T00:00:00Z"),
+            ("2026-11-22 10:30", "2026-11-22T10:30:00Z"),
+            ("2026-11-22T10:30:00+01:00", "2026-11-22T09:30:00Z"),
+        ] {
+            assert_eq!(parse_time(text).ok(), expected.parse().ok(), "{text}");
+        }
+        assert!(parse_time("1d").is_ok() && parse_time("2026-13-01").is_err());
     }
 
     #[test]

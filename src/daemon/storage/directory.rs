@@ -2,10 +2,11 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
+use serde::Deserialize;
 
 const DEFAULT_PATH: &str = "/var/lib/chinthe";
 /// No file that a node writes is larger.
@@ -38,18 +39,33 @@ impl StateDirectory {
         &self.path
     }
 
-    /// Creates the directory, and gives it to the user and group that the daemon becomes. Another
-    /// directory than the default one changes only while it is empty: it may be `/tmp`.
+    /// Creates the directory, and gives it and the node's files to the user and group that the daemon
+    /// becomes. Another directory than the default one changes only if it has no other files: it may be
+    /// `/tmp`.
     pub(crate) fn provide(&self, owner: Option<(u32, u32)>) -> io::Result<()> {
         match DirBuilder::new().mode(0o700).create(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        if self.path == Path::new(DEFAULT_PATH) || fs::read_dir(&self.path)?.next().is_none() {
+        let (user, group) = owner.unzip();
+        let prefix = format!("{}.", self.prefix);
+        let entries = fs::read_dir(&self.path)?.collect::<io::Result<Vec<_>>>()?;
+        let (own, others): (Vec<_>, Vec<_>) = (entries.iter())
+            .partition(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
+        if self.path == Path::new(DEFAULT_PATH) || others.is_empty() {
             let directory = File::open(&self.path)?;
-            let (user, group) = owner.unzip();
             fchown(&directory, user, group)?;
             directory.set_permissions(Permissions::from_mode(0o700))?;
+        }
+        let files = own
+            .iter()
+            .flat_map(|entry| options().read(true).open(entry.path()));
+        for file in files {
+            // The daemon's user could have made a hard link to a file of root.
+            let metadata = file.metadata()?;
+            if metadata.is_file() && metadata.nlink() == 1 {
+                fchown(&file, user, group)?;
+            }
         }
         Ok(())
     }
@@ -68,6 +84,19 @@ impl StateDirectory {
         let file = options().read(true).open(path)?;
         file.take(MAX_FILE).read_to_end(&mut content)?;
         Ok(Some(content))
+    }
+
+    /// Fails if the file has a later format than `own`. A write would destroy what a later version has
+    /// stored there.
+    pub(super) fn check_may_replace(&self, name: &str, own: u32) -> io::Result<()> {
+        let content = self.read(name).ok().flatten().unwrap_or_default();
+        match format_of(&content) {
+            Ok(found) if found > own => Err(io::Error::other(format!(
+                "a later version of chinthe has written {}.{name} in format {found}, and this one has format {own}; upgrade the node, or move the file away",
+                self.prefix
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Renames a damaged file, so that no write replaces it. Returns where it is now.
@@ -115,11 +144,12 @@ fn options() -> OpenOptions {
     options
 }
 
-/// The error for a file whose format has another version than `expected`.
-pub(super) fn check_format(found: u32, expected: u32) -> io::Result<()> {
-    if found == expected {
-        return Ok(());
+/// The number of a file's format, which is in its first JSON object.
+pub(super) fn format_of(content: &[u8]) -> io::Result<u32> {
+    #[derive(Deserialize)]
+    struct Header {
+        format: u32,
     }
-    let message = format!("its format is {found}, and this version of chinthe reads {expected}");
-    Err(io::Error::other(message))
+    let mut json = serde_json::Deserializer::from_slice(content);
+    Ok(Header::deserialize(&mut json)?.format)
 }

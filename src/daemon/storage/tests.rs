@@ -1,7 +1,7 @@
 //! Tests of the state directory with real files.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::Path;
 
 use jiff::{SignedDuration, Timestamp};
@@ -11,14 +11,18 @@ use super::events::EventFile;
 use super::*;
 use chinthe_core::{AdminState, MemberId};
 
-const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/versions/state-1");
+const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/versions");
 
 fn directory_at(path: &Path) -> StateDirectory {
     StateDirectory::new(path.into(), "ha1", "myweb")
 }
 
+fn examples_of(format: u32) -> StateDirectory {
+    directory_at(&Path::new(EXAMPLES).join(format!("state-{format}")))
+}
+
 fn example(name: &str) -> Vec<u8> {
-    fs::read(directory_at(EXAMPLE.as_ref()).file(name)).unwrap()
+    fs::read(examples_of(overrides::FORMAT).file(name)).unwrap()
 }
 
 /// A directory with a copy of the stored example.
@@ -46,8 +50,16 @@ fn log_of(records: Vec<Record>) -> EventLog {
 }
 
 #[test]
-fn the_stored_example_of_format_1_is_read_whole_and_written_again_as_it_is() {
+fn the_stored_example_of_each_format_is_read_whole_and_written_again_without_a_loss() {
+    (1..=overrides::FORMAT).for_each(read_and_write_example);
+}
+
+fn read_and_write_example(format: u32) {
     let (_temporary, directory) = with_example();
+    let example = |name| fs::read(examples_of(format).file(name)).unwrap();
+    for name in [overrides::FILE, events::FILE] {
+        directory.replace(name, &example(name)).unwrap();
+    }
     let state = StoredState::read(&directory);
     assert_eq!(state.damaged, []);
     let stored = state.overrides.unwrap();
@@ -57,6 +69,10 @@ fn the_stored_example_of_format_1_is_read_whole_and_written_again_as_it_is() {
         table.insert_if_newer(target, entry);
     }
     let now = Time::ZERO;
+    assert_eq!(
+        table.iter().any(|(_, entry)| entry.owner.is_some()),
+        format > 1
+    );
     assert_eq!(
         table.backend_state_and_weight("myweb", "web1", now).0,
         AdminState::Maint
@@ -74,7 +90,7 @@ fn the_stored_example_of_format_1_is_read_whole_and_written_again_as_it_is() {
         let text = |bytes| String::from_utf8(bytes).unwrap();
         assert_eq!(
             text(fs::read(directory.file(name)).unwrap()),
-            text(example(name))
+            text(example(name)).replace(r#"{"format":1,"#, r#"{"format":2,"#)
         );
         let mode = directory
             .file(name)
@@ -92,10 +108,6 @@ fn a_damaged_file_of_overrides_is_set_aside_and_reported() {
     for (content, cause) in [
         (String::new(), "EOF"),
         (whole[..200].to_owned(), "EOF"),
-        (
-            whole.replace(r#""format":1"#, r#""format":2"#),
-            "its format is 2",
-        ),
         (
             whole.replace(r#""Weight":5"#, r#""Weight":555"#),
             "no command can set",
@@ -120,6 +132,36 @@ fn a_damaged_file_of_overrides_is_set_aside_and_reported() {
         );
         assert_eq!(fs::read_to_string(file).unwrap(), content);
         assert_eq!((state.overrides, state.events.len()), (None, 2));
+    }
+}
+
+#[test]
+fn a_file_of_a_later_format_stays_untouched_and_is_a_problem_until_it_is_gone() {
+    let later = b"{\"format\":3,\"unknown\":[]}\n";
+    for name in [overrides::FILE, events::FILE] {
+        let (_temporary, directory) = with_example();
+        directory.replace(name, later).unwrap();
+        assert_eq!(StoredState::read(&directory).damaged, []);
+        let (wake, woken) = mpsc::channel();
+        let wake = move || _ = wake.send(());
+        let (mut storage, last_write) =
+            Storage::start(directory.clone(), EventLog::default(), Vec::new(), wake).unwrap();
+        storage.begin();
+        storage.mark_overrides_outdated();
+        let revision = storage.store(&Overrides::default(), Time::ZERO);
+        woken.recv().unwrap();
+        let problems: Vec<_> = storage.problems(Time::ZERO).collect();
+        assert!(
+            matches!(&problems[..], [Problem::StateNotStored { error: Some(error), .. }] if error.contains("format 3")),
+            "{problems:?}"
+        );
+        assert_eq!(fs::read(directory.file(name)).unwrap(), later);
+
+        fs::remove_file(directory.file(name)).unwrap();
+        while storage.durability(revision) != Durability::Stored {
+            woken.recv_timeout(Duration::from_secs(30)).unwrap();
+        }
+        last_write.finish();
     }
 }
 
@@ -178,19 +220,47 @@ fn the_file_of_events_stays_small_and_gives_the_same_log_also_after_a_step_of_th
 }
 
 #[test]
-fn only_a_new_or_empty_directory_is_closed_to_other_users() {
+fn only_a_directory_without_foreign_files_is_closed_to_other_users() {
     let (temporary, used) = with_example();
+    let (_own_temporary, own) = with_example();
     let mode = |directory: &StateDirectory| {
         directory.provide(None).unwrap();
         directory.path().metadata().unwrap().permissions().mode() & 0o777
     };
     let empty = directory_at(&temporary.path().join("empty"));
     fs::create_dir(empty.path()).unwrap();
-    for directory in [&used, &empty] {
+    for directory in [&used, &own, &empty] {
         fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
     }
     let new = directory_at(&temporary.path().join("new"));
-    assert_eq!([&used, &empty, &new].map(mode), [0o755, 0o700, 0o700]);
+    assert_eq!(
+        [&used, &own, &empty, &new].map(mode),
+        [0o755, 0o700, 0o700, 0o700]
+    );
+}
+
+#[test]
+#[allow(clippy::print_stderr, reason = "a skipped test says why")]
+fn a_new_user_gets_the_files_of_the_node_and_no_file_behind_a_link() {
+    let (temporary, directory) = with_example();
+    let [probe, linked, hard] = ["probe", "linked", "hard"].map(|name| temporary.path().join(name));
+    for path in [&probe, &linked, &hard] {
+        fs::write(path, "").unwrap();
+    }
+    if let Err(error) = chown(&probe, Some(1), Some(1)) {
+        return eprintln!("skipped: this user can't give a file away: {error}");
+    }
+    symlink(&linked, directory.file("tmp")).unwrap();
+    fs::hard_link(&hard, directory.file("lock")).unwrap();
+    directory.provide(Some((1, 1))).unwrap();
+    let paths = [
+        directory.file(overrides::FILE),
+        directory.file(events::FILE),
+        linked,
+        hard,
+    ];
+    let is_given = paths.map(|path| path.metadata().unwrap().uid() == 1);
+    assert_eq!(is_given, [true, true, false, false]);
 }
 
 #[test]

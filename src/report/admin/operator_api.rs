@@ -8,10 +8,13 @@ use hyper::{Request, StatusCode, header};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::access::Operator;
 use super::daemon::{
     AdoptRequest, Daemon, Listed, OverrideRefused, QUESTION_TIMEOUT, ReloadResult,
 };
-use super::http::{JSON, Reply, closing, is_media_type, json, parameter, problem, reply};
+use super::http::{
+    JSON, Reply, closing, is_media_type, json, parameter, problem, reply, with_header,
+};
 use super::overrides::OverrideRequest;
 use crate::status::ClientFilter;
 use chinthe_cluster::CONFIRMATION_TIMEOUT;
@@ -44,7 +47,7 @@ pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(28);
 
 pub(super) async fn set_override(
     request: Request<Incoming>,
-    operator: String,
+    operator: Operator,
     daemon: &dyn Daemon,
 ) -> Reply {
     if !is_json(&request) {
@@ -90,14 +93,21 @@ pub(super) async fn set_override(
         Some(Err(OverrideRefused::UnknownTarget(detail))) => {
             problem(StatusCode::NOT_FOUND, &detail)
         }
-        Some(Err(refused @ (OverrideRefused::TooMany | OverrideRefused::TooManyBlocks))) => {
-            unavailable(&refused.to_string())
-        }
+        Some(Err(
+            refused @ (OverrideRefused::TooMany
+            | OverrideRefused::TooManyBlocks
+            | OverrideRefused::NoTurn),
+        )) => unavailable(&refused.to_string()),
         Some(Err(
             failed @ (OverrideRefused::Unconfirmed(_) | OverrideRefused::OtherVersion(_)),
         )) => problem(StatusCode::GATEWAY_TIMEOUT, &failed.to_string()),
-        None => unavailable(
-            "the node is too busy or is stopping, so the override may be set or not: try again",
+        // A daemon that is being replaced drops its requests. The new one takes the next.
+        None => with_header(
+            unavailable(
+                "the node is too busy or is stopping, so the override may be set or not: try again",
+            ),
+            header::RETRY_AFTER,
+            "1",
         ),
     }
 }

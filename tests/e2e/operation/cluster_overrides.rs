@@ -16,6 +16,8 @@ use crate::support::reload::previous_release;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drain_reaches_all_nodes_and_survives_their_restarts),
+    test_fn!(a_deployment_leaves_the_maintenance_of_another_owner),
+    test_fn!(of_two_drains_at_the_same_moment_one_leaves_the_last_backend),
     test_fn!(an_override_ends_on_all_nodes_after_its_time).long(),
     test_fn!(of_two_opposite_overrides_the_same_one_wins_on_all_nodes).long(),
     test_fn!(a_command_fails_and_names_a_running_node_that_does_not_confirm_it).long(),
@@ -171,6 +173,83 @@ fn a_drain_reaches_all_nodes_and_survives_their_restarts(sandbox: Sandbox) -> Ou
     Ok(())
 }
 
+fn a_deployment_leaves_the_maintenance_of_another_owner(sandbox: Sandbox) -> Outcome {
+    let lab = three(sandbox)?;
+    let [ha1, ha2] = [lab.node("ha1")?, lab.node("ha2")?];
+    let mut maint = ha1.command();
+    maint.args(["maint", "myweb/web1", "--reason", "corrupt disk"]);
+    maint.env("SUDO_USER", "alice").succeed()?;
+    let deploy = |words: &str, status| {
+        let mut command = ha2.command();
+        command
+            .args(words.split(' '))
+            .args(["myweb/web1", "--owner", "ci"]);
+        command.exit_with(&[status])
+    };
+    assert_eq!(
+        deploy("drain", 0)?,
+        "myweb/web1: maint by socket:alice, drain\n"
+    );
+    let status = ha1.status()?;
+    let owners = [0, 1].map(|row| status["overrides"][row]["owner"].as_str());
+    assert_eq!(owners, [Some("socket:alice"), Some("socket:ci")]);
+    for (words, status) in [
+        ("ready", 0),
+        ("ready", 1),
+        ("drain", 0),
+        ("ready --wait", 1),
+    ] {
+        let printed = deploy(words, status)?;
+        let is_named = printed.contains("`socket:alice`") && printed.contains("corrupt disk");
+        assert!(is_named || words == "drain", "{printed}");
+        assert!(all_show(&lab, "web1", "maint"));
+    }
+    assert_eq!(deploy("ready --force", 0)?, "myweb/web1: ready\n");
+    assert!(all_show(&lab, "web1", "ready"));
+    assert!(
+        deploy("drain --wait --for 1h30m", 0)?.ends_with("open connections to myweb/web1: 0\n")
+    );
+    let events = |filter: [&str; 2]| ha2.command().arg("events").args(filter).succeed();
+    let of_service = events(["--service", "myweb"])?;
+    assert!(
+        of_service.contains("owner socket:ci") && !of_service.contains("member."),
+        "{of_service}"
+    );
+    assert_eq!(events(["--until", "1d"])?, "");
+    Ok(())
+}
+
+fn of_two_drains_at_the_same_moment_one_leaves_the_last_backend(sandbox: Sandbox) -> Outcome {
+    let lab = three(sandbox)?;
+    for _ in 0..10 {
+        let mut drains = Vec::new();
+        for (node, web) in [("ha2", "web1"), ("ha3", "web2")] {
+            let mut drain = lab.node(node)?.command();
+            drain.args(["drain", &format!("myweb/{web}")]);
+            drains.push((
+                web,
+                drain.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?,
+            ));
+        }
+        let mut drained = Vec::new();
+        for (web, mut drain) in drains {
+            let has_succeeded = drain.wait()?.success();
+            assert!(all_show(
+                &lab,
+                web,
+                if has_succeeded { "drain" } else { "ready" }
+            ));
+            drained.extend(has_succeeded.then_some(web));
+        }
+        assert_eq!(drained.len(), 1, "{drained:?}");
+        well(
+            lab.node("ha1")?,
+            &["ready", &format!("myweb/{}", drained[0])],
+        )?;
+    }
+    Ok(())
+}
+
 fn an_override_ends_on_all_nodes_after_its_time(sandbox: Sandbox) -> Outcome {
     let lab = three(sandbox)?;
     let lasting = Duration::from_secs(3);
@@ -274,7 +353,7 @@ fn a_timed_override_needs_force_to_replace_one_without_an_end(sandbox: Sandbox) 
         .args(["maint", "*/web1", "--reason", "restore"])
         .env("SUDO_USER", "alice")
         .succeed()?;
-    let timed = ["drain", "myweb/web1", "--for", "1h"];
+    let timed = ["drain", "myweb/web1", "--for", "1h", "--owner", "alice"];
     let error = ha2.command().args(timed).exit_with(&[1])?;
     for part in [
         "`*/web1` has maint without an end",
@@ -379,7 +458,7 @@ fn count_overrides(node: &Node) -> Option<usize> {
 fn a_thousand_overrides_apply_and_their_evicted_ends_reach_a_node_that_was_off(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = cluster::with_file(sandbox, with_many_backends(500))
+    let lab = cluster::with_file(sandbox, with_many_backends(501))
         .nodes(3)
         .start()?;
     await_all(&lab)?;

@@ -6,6 +6,7 @@ use crate::NodeInput;
 use crate::{PeerInput, StoredOverrides};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
+const HOUR: Duration = Duration::from_secs(3600);
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// A file with these seeds and backends.
@@ -264,6 +265,7 @@ fn a_drain_ends_with_its_backend_although_a_minority_is_dead_and_an_old_copy_arr
     node.reload(file(&[2, 3], &["a", "blue"]));
     node.drain(blue());
     node.reload(file(&[2, 3], &["a"]));
+    node.skip(HOUR + MINUTE);
     assert!(node.has_drain(), "this node may be the one that is cut off");
     node.receive_from(2, 2, |last| last.config = file(&[], &["a"]).config);
     node.reload(file(&[2, 3], &["a", "blue"]));
@@ -326,7 +328,7 @@ fn a_stored_drain_of_an_unknown_backend_ends_only_when_all_nodes_run_and_that_of
                 other.config = [1; 8];
                 other.hang_timeout = DAY;
             });
-            node.skip(MINUTE);
+            node.skip(HOUR);
         }
         assert_eq!(node.has_drain(), stays);
     }
@@ -346,7 +348,8 @@ fn a_node_ignores_its_stored_drain_until_another_one_can_hold_the_vips_or_all_ru
         |node: &TestNode| node.core.overrides().node_state("ha1", node.now) == AdminState::Drain;
     let own = || OverrideTarget::Node { node: "ha1".into() };
     let meet = |node: &mut TestNode, host: u8, has_vips: bool| {
-        let vips = node.core.build_extra_advertisement(node.now).vips;
+        let mut vips = node.core.build_extra_advertisement(node.now).vips;
+        vips[0].ineligibility = None;
         node.receive_from(host.into(), host, |other| {
             other.hang_timeout = DAY;
             other.vips = if has_vips { vips } else { Vec::new() };
@@ -395,6 +398,29 @@ fn a_node_ignores_its_stored_drain_until_another_one_can_hold_the_vips_or_all_ru
         entry,
     });
     assert!(is_drained(&node), "a new command applies at once");
+}
+
+#[test]
+fn a_node_that_serves_despite_its_stored_drain_keeps_its_vip_until_another_one_is_eligible() {
+    let mut drained = TestNode::holding(file(&[], &["a"]));
+    let eligible = drained.core.build_extra_advertisement(drained.now).vips;
+    drained.drain(OverrideTarget::Node { node: "ha1".into() });
+    let stored = StoredOverrides::new(drained.core.overrides(), drained.now, 1000);
+    let mut node = TestNode::holding(file(&[], &["a"]));
+    node.core.load_overrides(stored, node.now, 2000);
+    for (starting, ineligibility, expected) in [
+        (true, Some(Cause::Ineligible), AdminState::Ready),
+        (false, Some(Cause::Ineligible), AdminState::Ready),
+        (false, None, AdminState::Drain),
+    ] {
+        node.receive_from(2, 2, |other| {
+            other.vips.clone_from(&eligible);
+            other.vips[0].state = VipState::Backup;
+            (other.vips[0].starting, other.vips[0].ineligibility) = (starting, ineligibility);
+        });
+        node.handle(Input::Node(NodeInput::Synced));
+        assert_eq!(node.core.overrides().node_state("ha1", node.now), expected);
+    }
 }
 
 #[test]
