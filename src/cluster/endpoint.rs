@@ -173,7 +173,7 @@ impl<E: Table> Endpoint<E> {
             Subject::Events => self.answer(id, self.events.rows_for(body, now), now),
             // Both need a question back to the asker, which this node has to know for that.
             Subject::Confirmation | Subject::Turn if !self.peers.contains_key(&id.from) => {
-                self.postpone(id)
+                self.postpone(id);
             }
             Subject::Turn => self.turn.handle_question(id, body),
             Subject::Confirmation => {
@@ -283,7 +283,7 @@ impl<E: Table> Endpoint<E> {
                 for (node, result) in answers {
                     let command = self.turn.end_question(id, node, result);
                     if command.is_some_and(|one| !self.overrides.table.history().has_seen(one)) {
-                        self.overrides.expect_rows(node, true);
+                        self.overrides.fetch_at_once(node);
                     }
                 }
             }

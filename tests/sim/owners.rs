@@ -300,7 +300,11 @@ impl Run {
                 .map(|(number, one)| (Subject::Backend(number), one.admin_state()))
                 .collect();
             let is_blocked = !core.services().client_orders().blocks.is_empty();
-            let client = is_blocked.then_some(AdminState::Drain).unwrap_or_default();
+            let client = if is_blocked {
+                AdminState::Drain
+            } else {
+                AdminState::Ready
+            };
             let node = (core.overrides()).node_state(&node_name(0), self.world.local(index));
             found.extend([(Subject::Client, client), (Subject::FirstNode, node)]);
             if let Some(wrong) = found

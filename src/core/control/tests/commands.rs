@@ -287,7 +287,7 @@ fn a_changed_weight_in_the_file_ends_the_override_of_that_weight_for_good() {
 #[test]
 fn a_removed_backend_keeps_its_maintenance_if_it_returns_within_an_hour_at_its_address() {
     for (away, is_moved, expected) in [
-        (HOUR - SECOND, false, Maint),
+        (3599 * SECOND, false, Maint),
         (SECOND, true, Ready),
         (2 * HOUR, false, Ready),
     ] {
