@@ -1,5 +1,5 @@
 //! Several owners give commands on all nodes, also at the same moment, amid partitions, restarts, wrong
-//! clocks, upgrades and reloads. When the nodes have met, exactly the accepted and unended commands apply.
+//! clocks, upgrades and changed files. When the nodes have met, exactly the accepted and unended commands apply.
 //!
 //! `SIM_OWNER_SEEDS=2000 cargo test --test sim owners` runs that many seeds.
 
@@ -12,7 +12,7 @@ use chinthe_core::{
 use crate::sweep::{from_environment, on_all_processors};
 use crate::world::World;
 use crate::world::faults::Fault;
-use crate::world::machine::{Common, Node, SERVICE, backend_name, node_name};
+use crate::world::machine::{Common, Node, SERVICE, backend_name, member, node_name, vip_name};
 use crate::world::random::Random;
 use crate::world::trace::Trace;
 
@@ -58,6 +58,8 @@ struct Run {
     touched: Vec<Subject>,
     /// During a partition, the machine of each owner.
     homes: Option<Vec<usize>>,
+    /// The weight that the first backend has to have, by the latest command or file.
+    weight: u16,
 }
 
 /// A block counts as a drain of its client.
@@ -67,6 +69,12 @@ fn state_of(command: &OverrideCommand) -> AdminState {
         OverrideValue::Blocked(true) => AdminState::Drain,
         _ => AdminState::Ready,
     }
+}
+
+fn owner(number: usize) -> Owner {
+    let (caller, label) = OWNERS[number].clone();
+    let label = label.into();
+    Owner { caller, label }
 }
 
 impl Run {
@@ -90,6 +98,7 @@ impl Run {
             claims: Vec::new(),
             touched: Vec::new(),
             homes: None,
+            weight: common.backend_weight,
         }
     }
 
@@ -98,7 +107,7 @@ impl Run {
         &daemon.expect("it runs").core
     }
 
-    fn draw_command(&mut self, owner: usize) -> (Subject, OverrideCommand) {
+    fn draw_command(&mut self, by: usize) -> (Subject, OverrideCommand) {
         let states = [AdminState::Ready, AdminState::Drain, AdminState::Maint];
         let mut value = OverrideValue::State(self.random.pick(&states));
         let number = self.random.below(BACKENDS);
@@ -125,9 +134,7 @@ impl Run {
                 OverrideTarget::Backend { service, backend },
             ),
         };
-        let (caller, label) = OWNERS[owner].clone();
-        let label = label.into();
-        let mut command = OverrideCommand::new(target, value, Owner { caller, label });
+        let mut command = OverrideCommand::new(target, value, owner(by));
         command.duration = self.random.pick(&DURATIONS).filter(|_| !value.is_default());
         (subject, command)
     }
@@ -170,10 +177,9 @@ impl Run {
     /// With all backends in service, each owner drains another one at the same moment.
     fn drain_all_backends(&mut self) -> Result<(), String> {
         let command = |number: usize, state| {
-            let (caller, label) = OWNERS[number].clone();
-            let (backend, label) = (backend_name(number), label.into());
+            let backend = backend_name(number);
             let target = OverrideTarget::Everywhere { backend };
-            OverrideCommand::new(target, OverrideValue::State(state), Owner { caller, label })
+            OverrideCommand::new(target, OverrideValue::State(state), owner(number))
         };
         for number in 0..BACKENDS {
             let mut ready = command(number, AdminState::Ready);
@@ -200,6 +206,67 @@ impl Run {
             }
         }
         Ok(())
+    }
+
+    /// Random owners give a command for each of the `values` on random nodes, each after the reply to the
+    /// previous one.
+    fn give_in_a_row(
+        &mut self,
+        target: &OverrideTarget,
+        values: &[OverrideValue],
+    ) -> Result<(), String> {
+        for &value in values {
+            let by = owner(self.random.below(OWNERS.len()));
+            let command = OverrideCommand::new(target.clone(), value, by);
+            let machine = self.random.below(self.world.machines.len());
+            self.world.give_command(machine, command.clone());
+            if self.await_replies()?.is_empty() {
+                return Err(format!("{command:?} is refused"));
+            }
+        }
+        Ok(())
+    }
+
+    fn set_weights(&mut self) -> Result<(), String> {
+        let weights = [(); 2].map(|()| self.random.pick(&[None, Some(5), Some(7), Some(9)]));
+        let backend = backend_name(0);
+        let target = OverrideTarget::Everywhere { backend };
+        self.weight = weights[1].unwrap_or(self.world.common.backend_weight);
+        self.give_in_a_row(&target, &weights.map(OverrideValue::Weight))
+    }
+
+    fn move_vip(&mut self) -> Result<(), String> {
+        let count = self.world.machines.len();
+        let holders = [(); 2].map(|()| Some(member(self.random.below(count))));
+        let vip = vip_name(0);
+        let target = OverrideTarget::Vip { vip: vip.clone() };
+        self.give_in_a_row(&target, &holders.map(OverrideValue::Holder))?;
+        for index in 0..count {
+            let found = (self.core(index).overrides()).pinned_holder(&vip, self.world.local(index));
+            if found != holders[1] {
+                return Err(format!("n{} has {found:?} after {holders:?}", index + 1));
+            }
+        }
+        self.give_in_a_row(&target, &[OverrideValue::Holder(None)])
+    }
+
+    /// All nodes get another file, one after the other.
+    fn change_files(&mut self, change: impl FnOnce(&mut Common)) {
+        change(&mut self.world.common);
+        for index in 0..self.world.machines.len() {
+            self.world.inject_for(&Fault::Reload(index), STEP);
+        }
+    }
+
+    fn change_weight_in_files(&mut self) {
+        self.change_files(|file| file.backend_weight = file.backend_weight % 3 + 1);
+        self.weight = self.world.common.backend_weight;
+    }
+
+    fn remove_and_restore_last_backend(&mut self) {
+        self.change_files(|file| file.backends -= 1);
+        self.world.run_to(self.world.now + 3 * MEETING);
+        self.change_files(|file| file.backends += 1);
     }
 
     /// Returns the commands that have succeeded.
@@ -295,6 +362,11 @@ impl Run {
         self.world.run_to(self.world.now + MEETING);
         for index in 0..self.world.machines.len() {
             let core = self.core(index);
+            let weight = core.services()[0].backends()[0].weight();
+            if weight != self.weight {
+                let wanted = self.weight;
+                return Err(format!("n{} has weight {weight}, not {wanted}", index + 1));
+            }
             let backends = core.services()[0].backends().iter().enumerate();
             let mut found: Vec<_> = backends
                 .map(|(number, one)| (Subject::Backend(number), one.admin_state()))
@@ -345,14 +417,20 @@ impl Run {
 
     fn play(mut self) -> Result<(), String> {
         self.meet()?;
-        for _ in 0..5 {
+        for _ in 0..8 {
             (0..4).try_for_each(|_| self.give_commands())?;
             let index = self.random.below(self.world.machines.len());
-            match self.random.below(5) {
+            if self.random.coin() {
+                self.set_weights()?;
+            }
+            match self.random.below(8) {
                 0 => self.give_commands_in_partition()?,
                 1 => self.reboot_with_wrong_clock(index),
                 2 => self.world.inject(&Fault::Upgrade(index)),
                 3 => self.world.inject(&Fault::Reload(index)),
+                4 => self.change_weight_in_files(),
+                5 => self.remove_and_restore_last_backend(),
+                6 => self.move_vip()?,
                 _ => self.drain_all_backends()?,
             }
             self.meet()?;

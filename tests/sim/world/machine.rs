@@ -50,6 +50,8 @@ pub(crate) struct Common {
     pub(crate) kept_override_ends: usize,
     /// The number of backends of the service.
     pub(crate) backends: usize,
+    /// The weight of each backend.
+    pub(crate) backend_weight: u16,
     /// For health checks and `[[check]]` commands.
     pub(crate) rise: u32,
     pub(crate) fall: u32,
@@ -134,6 +136,7 @@ impl Common {
             gossip: None,
             kept_override_ends: 500,
             backends: 0,
+            backend_weight: 1,
             rise: 1,
             fall: 1,
             probe_method: ProbeMethod::Arp,
@@ -440,7 +443,7 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
                 fall: common.fall,
                 slow_start: Duration::ZERO,
                 has_agent: false,
-                weight: 1,
+                weight: common.backend_weight,
                 is_backup: common.has_one_writer && backend > 0,
                 ..BackendSettings::default()
             })
