@@ -4,7 +4,6 @@ use std::error::Error;
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-use std::os::unix::fs::symlink;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
@@ -16,11 +15,12 @@ use super::cluster_limit::start_postgres;
 use crate::support::cluster::{self, CHINTHE, Cluster, VIP, WAIT_TIMEOUT, is_ready};
 use crate::support::echo::{ask_within, listen_on, serve_echo};
 use crate::support::edit::Edit;
+use crate::support::fail2ban::Fail2ban;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::{Program, WELL_OR_DEGRADED};
 use crate::support::reload::{INSTALLED, change, file, install, previous_release};
-use crate::support::servers::{postgres_programs, run};
+use crate::support::servers::postgres_programs;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(any_node_lists_the_clients_of_all_and_blocks_one),
@@ -441,45 +441,11 @@ fn fail2ban_blocks_and_unblocks_a_client_with_the_action_of_the_guide(sandbox: S
     }
     let cluster = start(sandbox)?;
     let (lab, ha1, ha2) = (&cluster.lab, cluster.node("ha1")?, cluster.node("ha2")?);
-    let directory = lab.logs().with_file_name("fail2ban");
-    fs::create_dir_all(directory.join("action.d"))?;
-    symlink(CHINTHE, directory.join("chinthe"))?;
-    let (shown, log) = (directory.display(), directory.join("server.log"));
-    let server = format!(
-        "[Definition]\nloglevel = INFO\nlogtarget = STDERR\nsyslogsocket = auto\nsocket = {shown}/socket\n\
-         pidfile = {shown}/pid\ndbfile = None\nallowipv6 = auto\n"
-    );
-    let jail = format!(
-        "{}backend = polling\nfilter =\nlogpath = {shown}/server.log\nfailregex = wrong password from <HOST>\n\
-         datepattern = {{NONE}}\nmaxretry = 1\n",
-        guide::block(GUIDE, "Then name it in a jail", "ini")
-    );
-    fs::write(directory.join("fail2ban.conf"), server)?;
-    fs::write(directory.join("jail.conf"), jail)?;
-    fs::write(
-        directory.join("action.d/chinthe.conf"),
-        guide::block(GUIDE, "## fail2ban", "ini"),
-    )?;
-    fs::write(&log, "")?;
-    let fail2ban = |program| {
-        let mut command = ha2.machine().command(program);
-        command
-            .arg("-c")
-            .arg(&directory)
-            .env("PATH", format!("{shown}:/usr/bin:/bin"));
-        command
-    };
-    run(
-        fail2ban("fail2ban-server").args(["-f", "start"]),
-        &lab.logs().join("fail2ban.log"),
-    )?;
-    let client = |words: &[&str]| fail2ban("fail2ban-client").args(words).succeed();
-    lab.wait_for("the jail", 3 * WAIT_TIMEOUT, || {
-        client(&["status", "myweb"]).is_ok()
-    })?;
+    let fail2ban = Fail2ban::install(lab, ha2, &[("myweb", "1h")])?;
+    fail2ban.start()?;
 
     let open = connect(lab, GREEDY, ha1)?;
-    fs::write(&log, format!("wrong password from {GREEDY}\n"))?;
+    fail2ban.log_failure("myweb", GREEDY)?;
     lab.wait_for("the block", 3 * WAIT_TIMEOUT, || !is_open(&open))?;
     assert!(connect(lab, GREEDY, ha1).is_err());
     let block = ha1.status()?["overrides"][0].clone();
@@ -489,7 +455,7 @@ fn fail2ban_blocks_and_unblocks_a_client_with_the_action_of_the_guide(sandbox: S
     );
     assert_eq!(block["owner"], "socket:fail2ban-myweb");
     say(ha1, &format!("block {GREEDY}"))?;
-    client(&["unban", &GREEDY.to_string()])?;
+    fail2ban.ask(&["unban", &GREEDY.to_string()])?;
     cluster.wait_for("only the operator's block", || {
         let status = ha1.status();
         status.is_ok_and(|one| {

@@ -8,6 +8,7 @@ pub(crate) mod browser;
 pub(crate) mod cluster;
 pub(crate) mod echo;
 pub(crate) mod edit;
+pub(crate) mod fail2ban;
 pub(crate) mod firewall;
 pub(crate) mod forwarded;
 pub(crate) mod guide;
