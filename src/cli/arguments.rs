@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::error::ErrorKind;
 use clap::{ArgGroup, Args, Parser, Subcommand};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use strum::VariantNames;
 
 use crate::tools::apply::{ApplyArguments, PROTOCOL, RolloutArguments};
-use chinthe_config::CONFIG_FILE;
+use chinthe_config::{CONFIG_FILE, Right};
 use chinthe_config::{options::NEVER, parse_duration};
 use chinthe_report::telemetry::log::Format;
 
@@ -206,14 +207,35 @@ Examples:
   chinthe ready myweb/web1
   chinthe ready --node ha1")]
     Ready(ReadyArguments),
-    /// Change a backend's share of new connections
+    /// Change the share of new connections of one backend, or of several at once
     #[command(after_help = "\
 Exit status: 0 done; 1 nothing was changed, or a node has not confirmed the change.
 
 Examples:
   chinthe weight myweb/web1 5
-  chinthe weight myweb/web1 default")]
+  chinthe weight myweb/web1 default
+  chinthe weight app/blue 95 app/green 5    # a canary
+  chinthe weight app/blue 0 app/green 1     # a switch")]
     Weight(WeightArguments),
+    /// Add a server to a backend with `register`
+    #[command(after_help = "\
+The server gets clients when it has passed a health check. All nodes store the address, and one that is off gets it later. Repeating the command does no harm.
+
+Exit status: 0 done; 1 refused, a node has not confirmed the change, or with `--wait` the server isn't up after 5 minutes.
+
+Examples:
+  chinthe add app/pool/10.0.1.7:8080
+  chinthe add app/pool/10.0.1.7 --admin ha1,ha2 --token-file token")]
+    Add(AddressArguments),
+    /// Remove a server from a backend with `register`
+    #[command(after_help = "\
+Its open connections continue, and its overrides end. `--wait` counts the connections of all nodes, and has no time limit. `min_backends` only causes a warning. Repeating the command does no harm.
+
+Exit status: 0 done; 1 refused, or a node has not confirmed the change.
+
+Examples:
+  chinthe remove app/pool/10.0.1.7:8080 --wait")]
+    Remove(AddressArguments),
     /// Move a VIP to another node
     #[command(
         override_usage = "chinthe move [OPTIONS] <VIP> <NODE>\n       chinthe move [OPTIONS] <VIP> --home",
@@ -307,6 +329,14 @@ Examples:
         #[command(subcommand)]
         command: Option<SecretCommand>,
     },
+    /// Print a new token, and its table for the configuration file
+    #[command(after_help = "\
+The first line is the token, which is stored nowhere. The table has only its hash: add it with `chinthe edit`, and remove it to revoke the token.
+
+Examples:
+  chinthe token servers --may register --services app
+  chinthe token pipeline --may backends,read")]
+    Token(TokenArguments),
     /// Print a scrape configuration for Prometheus that finds all nodes
     #[command(after_help = "\
 The nodes need `admin.node_port` in their configuration. Add the output to the configuration of Prometheus.
@@ -574,13 +604,13 @@ pub(super) struct TargetArguments {
     /// Admin socket of this node, instead of the one in the configuration
     #[arg(long, value_name = "PATH", conflicts_with = "admin")]
     pub(super) socket: Option<PathBuf>,
-    /// Ask another node, such as `http://192.0.2.1:7781`
+    /// Ask another node, such as `http://192.0.2.1:7781`; several, separated by commas, are tried in turn. Default: the variable `CHINTHE_ADMIN`
     #[arg(long, value_name = "URL")]
-    pub(super) admin: Option<String>,
+    pub(super) admin: Vec<String>,
     /// Certificate authority for an `https` URL, instead of those of this host
-    #[arg(long, value_name = "FILE", requires = "admin")]
+    #[arg(long, value_name = "FILE", conflicts_with = "socket")]
     pub(super) ca_file: Option<PathBuf>,
-    /// File with the token for `--admin`; changes use `admin.token_file` of the configuration by default
+    /// File with the token for `--admin`. Default: the token in the variable `CHINTHE_TOKEN`, or for changes `admin.token_file` of the configuration
     #[arg(long, value_name = "FILE")]
     pub(super) token_file: Option<PathBuf>,
 }
@@ -588,7 +618,7 @@ pub(super) struct TargetArguments {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("subject").required(true).args(["backend", "node"]))]
 pub(super) struct StateArguments {
-    /// One backend, `*/BACKEND` for the backends of this name in all services, or `SERVICE/BACKEND/ADDRESS` for one address of a DNS name
+    /// One backend, `*/BACKEND` for the backends of this name in all services, or `SERVICE/BACKEND/ADDRESS` for one of its addresses
     #[arg(value_name = "SERVICE/BACKEND")]
     pub(super) backend: Option<String>,
     /// A node instead of a backend
@@ -623,14 +653,73 @@ pub(super) struct ReadyArguments {
 
 #[derive(Debug, Args)]
 pub(super) struct WeightArguments {
-    /// One backend, `*/BACKEND` for the backends of this name in all services, or `SERVICE/BACKEND/ADDRESS` for one address of a DNS name
+    /// One backend, `*/BACKEND` for the backends of this name in all services, or `SERVICE/BACKEND/ADDRESS` for one of its addresses
     #[arg(value_name = "SERVICE/BACKEND")]
     pub(super) backend: String,
     /// 0 to 256, or `default` for the weight in the configuration
     #[arg(value_name = "WEIGHT", value_parser = parse_weight)]
     pub(super) weight: Weight,
+    /// Further backends, each with its weight; all change at the same moment
+    #[arg(value_name = "SERVICE/BACKEND WEIGHT")]
+    further: Vec<String>,
     #[command(flatten)]
     pub(super) common: OverrideArguments,
+}
+
+impl WeightArguments {
+    /// The pairs after the first one. Ends the process if they are wrong, like any other argument.
+    pub(super) fn further_weights(&self) -> Vec<(&str, Weight)> {
+        let pairs = self.further.chunks(2).map(|pair| match pair {
+            [backend, weight] => parse_weight(weight)
+                .map(|weight| (&**backend, weight))
+                .map_err(|rule| format!("invalid weight '{weight}': {rule}\n")),
+            _ => Err(format!("'{}' has no weight\n", pair.concat())),
+        });
+        let pairs: Result<_, _> = pairs.collect();
+        pairs.unwrap_or_else(|error| clap::Error::raw(ErrorKind::InvalidValue, error).exit())
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct AddressArguments {
+    /// An address of a backend with `register`; the port can be left out if the file has it
+    #[arg(value_name = "SERVICE/BACKEND/ADDRESS")]
+    pub(super) address: String,
+    /// Return only when an added server is up, or when a removed one has no connections
+    #[arg(long)]
+    pub(super) wait: bool,
+    /// Why you make the change; the event has it
+    #[arg(long, value_name = "TEXT")]
+    pub(super) reason: Option<String>,
+    /// Print the reply as JSON, and all other text to standard error
+    #[arg(long)]
+    pub(super) json: bool,
+    #[command(flatten)]
+    pub(super) node: TargetArguments,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct TokenArguments {
+    /// Name of the token, such as that of the pipeline
+    #[arg(value_name = "NAME", value_parser = parse_name)]
+    pub(super) name: String,
+    /// Its rights, separated by commas
+    #[arg(
+        long,
+        value_name = "RIGHT",
+        value_delimiter = ',',
+        default_value = "read"
+    )]
+    #[arg(value_parser = Right::ALL.map(Right::as_str))]
+    pub(super) may: Vec<String>,
+    /// Limit its rights to these services, separated by commas
+    #[arg(long, value_name = "SERVICE", value_delimiter = ',', value_parser = parse_name)]
+    pub(super) services: Vec<String>,
+}
+
+fn parse_name(text: &str) -> Result<String, &'static str> {
+    let name = chinthe_config::is_name(text).then(|| text.to_owned());
+    name.ok_or("a name has only letters, digits, `-`, `_` and `.`")
 }
 
 #[derive(Debug, Args)]

@@ -19,12 +19,12 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Move traffic, for example for maintenance",
-        &["drain", "maint", "ready", "weight", "move"],
+        &["drain", "maint", "ready", "weight", "add", "remove", "move"],
     ),
     (
         "Change the cluster",
         &[
-            "edit", "check", "apply", "reload", "forget", "upgrade", "secret",
+            "edit", "check", "apply", "reload", "forget", "upgrade", "secret", "token",
         ],
     ),
     ("Migrate from keepalived and HAProxy", &["import", "adopt"]),

@@ -14,12 +14,14 @@ mod help;
 mod import;
 mod init;
 mod overrides;
-mod pool_address;
+
 mod prometheus_config;
 mod reference;
 mod reload;
 mod secret;
+mod servers;
 mod status;
+mod token;
 mod vip_move;
 
 use std::process::ExitCode;
@@ -111,6 +113,9 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Maint(arguments) => overrides::drain(AdminState::Maint, &arguments)?,
         Command::Ready(arguments) => overrides::ready(&arguments)?,
         Command::Weight(arguments) => overrides::set_weight(&arguments)?,
+        Command::Add(arguments) => overrides::register(true, &arguments)?,
+        Command::Remove(arguments) => overrides::register(false, &arguments)?,
+        Command::Token(arguments) => token::run(&arguments)?,
         Command::Move(arguments) => overrides::move_vip(&arguments)?,
         Command::Upgrade { if_new, node } => reload::upgrade(&node, if_new)?,
         Command::Reload {

@@ -1,18 +1,17 @@
-//! `chinthe drain`, `maint`, `ready`, `weight`, `move`, `block` and `unblock`: set operator overrides.
+//! `chinthe drain`, `maint`, `ready`, `weight`, `add`, `remove`, `move`, `block` and `unblock`: set operator
+//! overrides.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::admin_target;
 use super::arguments::{
-    BlockArguments, DrainArguments, MoveArguments, OverrideArguments, ReadyArguments,
-    StateArguments, WeightArguments,
+    AddressArguments, BlockArguments, DrainArguments, MoveArguments, OverrideArguments,
+    ReadyArguments, StateArguments, WeightArguments,
 };
-use super::pool_address::{
-    complete_address, has_address_stayed_up, named_addresses, warn_of_addresses_out_of_service,
+use super::servers::{
+    wait_until_unused, wait_until_up, warn_of_addresses_out_of_service, warn_of_last_backend,
 };
-use super::vip_move::{ANSWER_TIMEOUT, TextOutput, await_goal, report_connections};
+use super::vip_move::{TextOutput, await_goal, report_connections};
 use crate::output::{print, print_error, print_report, warning_text};
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::{AdminState, OverrideTarget};
@@ -21,21 +20,12 @@ use chinthe_report::admin::{
     parse_backend, parse_blocked_network, parse_client, parse_close_after, parse_node,
     parse_override_duration, parse_owner, parse_reason, parse_vip, target_text,
 };
+use chinthe_report::status::backend_goal::{named_backends, stays_out};
 use chinthe_report::status::goal::Goal;
-use chinthe_report::status::{
-    Backend, ClientFilter, Connection, Endpoint, MemberState, ProblemKind, Status, Verdict, list,
-};
+use chinthe_report::status::{ProblemKind, Status, list};
 
 /// A moved VIP stays for this time by default. A forgotten move would surprise the next operator.
-const MOVE_DURATION: &str = "10m";
-/// How long `ready --wait` waits for a backend, and how often it asks.
-const RISE_TIMEOUT: Duration = Duration::from_secs(300);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// After this time, the status counts each connection that began before a drain. The other nodes'
-/// counts are about two seconds old.
-const COUNT_DELAY: Duration = Duration::from_secs(3);
-/// The new daemon of an upgrade publishes the count of its inherited connections within this time.
-const UPGRADE_GAP: Duration = Duration::from_secs(3);
+const MOVE_DURATION: Duration = Duration::from_secs(600);
 
 /// Sets `drain` or `maint`. For a node, also reports the connections that remain on it.
 pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(), ErrorReport> {
@@ -45,8 +35,6 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
         Some(_) => admin::fetch_status_of(&target, "").ok(),
         None => None,
     };
-    let name = complete_address(arguments.state.backend.as_deref(), &target)?;
-    let name = name.as_str();
     let close_after = (arguments
         .close_after
         .as_deref()
@@ -58,15 +46,13 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
             "use a duration such as `30s` or `2m`",
         )
     })?;
-    set_state(&target, state, close_after, name, &arguments.state)?;
-    let say = text_output(&arguments.state.common);
+    let (name, _) = &set_state(&target, state, close_after, &arguments.state)?;
+    let say = text_output(arguments.state.common.json);
     let Some(node) = &arguments.state.node else {
         let status = admin::fetch_status_of(&target, name)?;
         warn_of_last_backend(&status, name, |target| format!("ready {target}"));
-        if arguments.wait && is_unused(&target, &status, name) {
-            say(&format!("open connections to {name}: 0\n"))?;
-        } else if arguments.wait {
-            wait_until_unused(&target, name, say)?;
+        if arguments.wait {
+            wait_until_unused(&target, name, &status, say)?;
         }
         return Ok(());
     };
@@ -74,7 +60,7 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
         warn_of_marked_spares(&status, node);
     }
     report_connections(&target, node, arguments.wait, say)?;
-    let status = admin::fetch_status_of(&target, name)?;
+    let status = admin::fetch_status_of(&target, "")?;
     let missing = status
         .vips
         .iter()
@@ -116,222 +102,61 @@ fn warn_of_marked_spares(status: &Status, drained: &str) {
     }
 }
 
-/// Whether each node answers that it has no connection to the drained backends `SERVICE/BACKEND`. That is
-/// seconds faster than the counts in the `status`.
-fn is_unused(target: &AdminServer, status: &Status, name: &str) -> bool {
-    let mut parts = name.split('/').map(str::to_owned);
-    let filter = ClientFilter {
-        service: parts.next().filter(|service| service != "*"),
-        ..ClientFilter::default()
-    };
-    let backend = parts.next();
-    let address: Option<SocketAddr> = parts.next().and_then(|text| text.parse().ok());
-    // The lists lack the connections that the kernel forwards, and those that an upgrade is moving.
-    let mut services = status
-        .services
-        .iter()
-        .filter(|one| filter.has_service(&one.name));
-    !services.any(|service| service.is_forwarded)
-        && uses_of(status, name).iter().all(|(.., open)| *open == 0)
-        && admin::fetch_connections(target, &filter).is_ok_and(|(_, list)| {
-            // A client without a backend may be connecting to this one.
-            let is_other = |one: &Connection| {
-                one.backend_address.is_some_and(|used| {
-                    one.backend != backend || address.is_some_and(|own| own != used)
-                })
-            };
-            list.missing.is_empty() && !list.truncated && list.connections.iter().all(is_other)
-        })
-}
-
-/// Returns when no node has a connection to the drained backends `SERVICE/BACKEND`.
-fn wait_until_unused(target: &AdminServer, name: &str, say: TextOutput) -> Result<(), ErrorReport> {
-    let began = Instant::now();
-    let mut answered_at = began;
-    let mut has_printed = false;
-    // When another node last had a connection, and the nodes that have run during the wait.
-    let mut counted_elsewhere_at = None;
-    let mut counted_nodes = BTreeSet::new();
-    loop {
-        std::thread::park_timeout(POLL_INTERVAL);
-        let status = match admin::fetch_status_of(target, name) {
-            Ok(status) => status,
-            Err(error) if answered_at.elapsed() >= ANSWER_TIMEOUT => return Err(error.into()),
-            // A node can be without an answer for a moment, for example during an upgrade.
-            Err(_) => continue,
-        };
-        answered_at = Instant::now();
-        let is_current = began.elapsed() >= COUNT_DELAY + Duration::from_millis(status.age_ms);
-        let uses = uses_of(&status, name);
-        if is_current && uses.iter().any(|(state, ..)| *state == AdminState::Ready) {
-            let message = format!("`{name}` is no longer drained");
-            let hint = "the time of `--for` has passed, or an operator has run `chinthe ready`";
-            return Err(Failure::new(message, hint).into());
-        }
-        let count = uses
-            .iter()
-            .fold(0, |sum, (.., all)| all.saturating_add(sum));
-        let own = uses.iter().map(|(_, own, _)| own);
-        if count > own.sum() {
-            counted_elsewhere_at = Some(answered_at);
-        }
-        for member in &status.members {
-            if member.state != MemberState::Dead {
-                counted_nodes.insert(member.name.clone());
-            } else if counted_nodes.contains(&member.name) {
-                let message = format!(
-                    "`{}` has become unreachable, so its connections to `{name}` can't be counted",
-                    member.name
-                );
-                let hint = "the backend stays drained; if that node is dead, repeat the command";
-                return Err(Failure::new(message, hint).into());
-            }
-        }
-        let is_settled = counted_elsewhere_at.is_none_or(|at| at.elapsed() >= UPGRADE_GAP);
-        if is_current && is_settled && count == 0 {
-            return say(&format!("open connections to {name}: 0\n"));
-        }
-        if count > 0 && !has_printed {
-            say(&format!("open connections to {name}: {count}\n"))?;
-            has_printed = true;
-        }
-    }
-}
-
-/// For each backend or address called `name`: its state, and its open connections from this node and
-/// from all nodes.
-fn uses_of(status: &Status, name: &str) -> Vec<(AdminState, u64, u64)> {
-    let backends = named_backends(status, name)
-        .map(|one| (one.admin, one.connections_active, one.cluster_connections()));
-    let addresses = named_addresses(status, name)
-        .map(|(_, one)| (one.admin, one.connections_active, one.cluster_connections()));
-    backends.chain(addresses).collect()
-}
-
-/// The backends that `SERVICE/BACKEND` or `*/BACKEND` names.
-fn named_backends<'a>(status: &'a Status, name: &'a str) -> impl Iterator<Item = &'a Backend> {
-    let (service_name, backend_name) = name.split_once('/').unwrap_or_default();
-    status
-        .services
-        .iter()
-        .filter(move |service| [&*service.name, "*"].contains(&service_name))
-        .flat_map(|service| &service.backends)
-        .filter(move |backend| backend.name == backend_name)
-}
-
-/// Warns of each service that has no usable backend besides `SERVICE/BACKEND`, which was just taken
-/// out. `undo` returns the command that puts it back.
-fn warn_of_last_backend(status: &Status, name: &str, undo: fn(&str) -> String) {
-    let (service_name, target) = name.split_once('/').unwrap_or_default();
-    let (backend_name, _) = target.split_once('/').unwrap_or((target, ""));
-    for service in &status.services {
-        let (drained, others): (Vec<_>, Vec<_>) = service
-            .backends
-            .iter()
-            .partition(|backend| backend.name == backend_name);
-        let is_affected = [&*service.name, "*"].contains(&service_name) && !drained.is_empty();
-        let is_other_address = |endpoint: &Endpoint| {
-            endpoint.percent > 0 && !target.ends_with(&format!("/{}", endpoint.address))
-        };
-        let has_other_address = target != backend_name
-            && drained
-                .iter()
-                .flat_map(|backend| &backend.endpoints)
-                .any(is_other_address);
-        if is_affected && !has_other_address && !others.iter().any(|backend| backend.usable) {
-            let service = &service.name;
-            let undo = undo(&format!("{service}/{target}"));
-            print_error(&format!(
-                "warning: `{service}` has no usable backend left, so it serves no new clients\n\
-                 hint: `chinthe {undo}` puts this one back\n"
-            ));
-        }
-    }
-}
-
 pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
     let target = admin_target::target_with_token(&arguments.state.common.node)?;
-    let name = complete_address(arguments.state.backend.as_deref(), &target)?;
-    let name = name.as_str();
     let before = (arguments.state.backend.as_ref())
-        .map(|_| admin::fetch_status_of(&target, name))
+        .map(|name| admin::fetch_status_of(&target, name))
         .transpose()?;
-    let reply = set_state(&target, AdminState::Ready, None, name, &arguments.state)?;
-    let backends = || {
-        before
-            .iter()
-            .flat_map(|status| named_backends(status, name))
-    };
-    backends().for_each(warn_of_addresses_out_of_service);
-    let stays_out = || {
-        let name = arguments.state.node.as_deref().unwrap_or(name);
-        let hint = "`chinthe status` lists each override with its owner; `--force` ends all";
-        Err(Failure::new(format!("`{name}` stays out of service"), hint).into())
-    };
-    if arguments.wait && keeps_out(&reply) {
-        return stays_out();
+    let (name, reply) = &set_state(&target, AdminState::Ready, None, &arguments.state)?;
+    let backends = before
+        .iter()
+        .flat_map(|status| named_backends(status, name));
+    backends.for_each(warn_of_addresses_out_of_service);
+    if arguments.wait && reply.keeps_out() {
+        return Err(stays_out(name).into());
     }
-    if !arguments.wait || before.is_none() {
-        return Ok(());
+    match before.filter(|_| arguments.wait) {
+        Some(before) => wait_until_up(
+            &target,
+            name,
+            &before,
+            text_output(arguments.state.common.json),
+        ),
+        None => Ok(()),
     }
-    let was_out = backends().all(|backend| backend.admin != AdminState::Ready);
-    let began = Instant::now();
-    let mut address_up_since = None;
-    loop {
-        let status = admin::fetch_status_of(&target, name)?;
-        if (uses_of(&status, name).iter()).any(|(state, ..)| *state != AdminState::Ready) {
-            return stays_out();
-        }
-        let is_done = match parse_backend(name) {
-            Ok(OverrideTarget::Address { .. }) => {
-                has_address_stayed_up(&status, name, &mut address_up_since)
-            }
-            _ => is_up(&status, name, was_out, began.elapsed()),
-        };
-        if is_done {
-            break;
-        }
-        if began.elapsed() >= RISE_TIMEOUT {
-            return Err(Failure::new(
-                format!("`{name}` is ready, but not up"),
-                "`chinthe status` has the result of its health check",
-            )
-            .into());
-        }
-        std::thread::park_timeout(POLL_INTERVAL);
-    }
-    text_output(&arguments.state.common)(&format!("{name} is up\n"))
 }
 
-/// Whether the backends `SERVICE/BACKEND` are up for all nodes that get clients. A replica counts as
-/// up when it replies with its role.
-///
-/// If a backend `was_out`, each node has dropped its verdict before it confirmed the command.
-/// Otherwise the server may just have been restarted, and the verdicts may be from before that.
-fn is_up(status: &Status, name: &str, was_out: bool, waited: Duration) -> bool {
-    let gets_clients = |node: &str| status.vips.iter().any(|vip| vip.share_of(node) > 0.0);
-    let passes = |backend: &Backend| {
-        let mut views = backend
-            .views
-            .iter()
-            .filter(|(node, _)| gets_clients(node))
-            .peekable();
-        let has_result = views.peek().is_some() || backend.health == Verdict::Up;
-        let is_checked = waited >= Duration::from_millis(backend.check_period_ms);
-        let is_confirmed = was_out && backend.health == Verdict::Up || is_checked;
-        // A failure here may be one that the serving nodes still count towards `fall`, by default 3.
-        let may_be_counting = waited < Duration::from_millis(backend.check_period_ms) * 3;
-        let is_falling =
-            backend.last_check_failed && (backend.health == Verdict::Up || may_be_counting);
-        let is_up = has_result && !is_falling && views.all(|(_, view)| *view == Verdict::Up);
-        is_confirmed && is_up || (was_out || is_checked) && backend.has_other_role
+/// `add`, or else `remove`.
+pub(super) fn register(is_added: bool, arguments: &AddressArguments) -> Result<(), ErrorReport> {
+    let server = admin_target::target_with_token(&arguments.node)?;
+    let Ok(target @ OverrideTarget::Address { .. }) = parse_backend(&arguments.address) else {
+        return Err(Failure::new(
+            format!("`{}` is not `SERVICE/BACKEND/ADDRESS`", arguments.address),
+            "write an IP address behind the backend, such as `app/pool/192.0.2.11:8080`",
+        )
+        .into());
     };
-    named_backends(status, name).all(passes)
+    let request = OverrideRequest {
+        reason: reason(arguments.reason.as_deref())?,
+        ..OverrideRequest::new(target, OverrideSetting::Registered(is_added))
+    };
+    let reply = send(&server, &request, arguments.json)?;
+    if !arguments.wait {
+        return Ok(());
+    }
+    let name = &target_text(reply.completed(&request.target));
+    let status = admin::fetch_status_of(&server, name)?;
+    let wait = if is_added {
+        wait_until_up
+    } else {
+        wait_until_unused
+    };
+    wait(&server, name, &status, text_output(arguments.json))
 }
 
 /// With `--json`, standard output has only the JSON.
-fn text_output(arguments: &OverrideArguments) -> TextOutput {
-    if arguments.json {
+fn text_output(is_json: bool) -> TextOutput {
+    if is_json {
         |text| {
             print_error(text);
             Ok(())
@@ -341,14 +166,14 @@ fn text_output(arguments: &OverrideArguments) -> TextOutput {
     }
 }
 
-/// `name` is the backend or the address, unless the arguments have a node.
+/// Returns the name of the node or backend, or the address with its port, and the reply.
 fn set_state(
     server: &AdminServer,
     state: AdminState,
     close_after: Option<Duration>,
-    name: &str,
     arguments: &StateArguments,
-) -> Result<OverrideReply, ErrorReport> {
+) -> Result<(String, OverrideReply), ErrorReport> {
+    let name = arguments.backend.as_deref().unwrap_or_default();
     let target = match &arguments.node {
         Some(node) => parse_node(node),
         None if parse_node(name).is_ok() => {
@@ -364,143 +189,130 @@ fn set_state(
     } else {
         Goal::Drained
     });
-    set(
-        server,
-        target,
-        OverrideSetting::State(state),
+    let request = OverrideRequest {
         close_after,
-        arguments.owner.as_deref(),
-        goal,
-        &arguments.common,
-    )
+        owner: owner(arguments.owner.as_deref())?,
+        ..new_request(target, OverrideSetting::State(state), &arguments.common)?
+    };
+    let reply = set(server, &request, goal, &arguments.common)?;
+    let name = arguments
+        .node
+        .clone()
+        .unwrap_or_else(|| target_text(reply.completed(&request.target)));
+    Ok((name, reply))
 }
 
 pub(super) fn set_weight(arguments: &WeightArguments) -> Result<(), ErrorReport> {
+    let further = arguments.further_weights().into_iter();
+    let further = further.map(|(name, weight)| Ok((valid_target(parse_backend(name))?, weight.0)));
     let setting = OverrideSetting::Weight(arguments.weight.0);
-    let target = admin_target::target_with_token(&arguments.common.node)?;
-    let name = complete_address(Some(&arguments.backend), &target)?;
-    set(
-        &target,
-        parse_backend(&name),
-        setting,
-        None,
-        None,
-        None,
-        &arguments.common,
-    )?;
-    if arguments.weight.0 == Some(0) {
-        let status = admin::fetch_status_of(&target, &name)?;
+    let request = OverrideRequest {
+        further_weights: further.collect::<Result<_, Failure>>()?,
+        ..new_request(
+            parse_backend(&arguments.backend),
+            setting,
+            &arguments.common,
+        )?
+    };
+    let server = admin_target::target_with_token(&arguments.common.node)?;
+    let reply = set(&server, &request, None, &arguments.common)?;
+    let further = request.further_weights.iter().map(|(_, weight)| *weight);
+    let weights = std::iter::once(arguments.weight.0).chain(further);
+    for (target, _) in request
+        .targets()
+        .zip(weights)
+        .filter(|(_, weight)| *weight == Some(0))
+    {
+        let name = target_text(reply.completed(target));
+        let status = admin::fetch_status_of(&server, &name)?;
         warn_of_last_backend(&status, &name, |target| format!("weight {target} default"));
     }
     Ok(())
 }
 
 pub(super) fn move_vip(arguments: &MoveArguments) -> Result<(), ErrorReport> {
+    let server = admin_target::target_with_token(&arguments.common.node)?;
+    let setting = OverrideSetting::Holder(arguments.node.clone());
+    let mut request = new_request(parse_vip(&arguments.vip), setting, &arguments.common)?;
     let goal = match arguments.node.clone() {
-        Some(node) => Goal::Moved {
-            vip: arguments.vip.clone(),
-            node,
-        },
+        Some(node) => {
+            request.duration.get_or_insert(MOVE_DURATION);
+            Goal::Moved {
+                vip: arguments.vip.clone(),
+                node,
+            }
+        }
         None => Goal::Home(arguments.vip.clone()),
     };
-    let setting = OverrideSetting::Holder(arguments.node.clone());
-    set(
-        &admin_target::target_with_token(&arguments.common.node)?,
-        parse_vip(&arguments.vip),
-        setting,
-        None,
-        None,
-        Some(goal),
-        &arguments.common,
-    )
-    .map(drop)
+    set(&server, &request, Some(goal), &arguments.common).map(drop)
 }
 
 pub(super) fn block(is_blocked: bool, arguments: &BlockArguments) -> Result<(), ErrorReport> {
     // This error has a hint of its own.
     parse_blocked_network(&arguments.client)?;
     let target = parse_client(&arguments.client, arguments.service.as_deref());
-    set(
-        &admin_target::target_with_token(&arguments.common.node)?,
-        target,
-        OverrideSetting::Blocked(is_blocked),
-        None,
-        arguments.owner.as_deref(),
-        None,
-        &arguments.common,
-    )
-    .map(drop)
+    let server = admin_target::target_with_token(&arguments.common.node)?;
+    let request = OverrideRequest {
+        owner: owner(arguments.owner.as_deref())?,
+        ..new_request(
+            target,
+            OverrideSetting::Blocked(is_blocked),
+            &arguments.common,
+        )?
+    };
+    set(&server, &request, None, &arguments.common).map(drop)
+}
+
+fn new_request(
+    target: Result<OverrideTarget, String>,
+    setting: OverrideSetting,
+    arguments: &OverrideArguments,
+) -> Result<OverrideRequest, Failure> {
+    let request = OverrideRequest::new(valid_target(target)?, setting);
+    let duration = arguments.duration.as_deref().map(parse_override_duration);
+    Ok(OverrideRequest {
+        duration: duration.transpose().map_err(|error| {
+            Failure::new(
+                format!("`--for`: {error}"),
+                "use a duration such as `30m` or `2h`",
+            )
+        })?,
+        force: arguments.force,
+        reason: reason(arguments.reason.as_deref())?,
+        ..request
+    })
+}
+
+fn valid_target(parsed: Result<OverrideTarget, String>) -> Result<OverrideTarget, Failure> {
+    let hint = "`chinthe status` lists services, backends, nodes and VIPs";
+    parsed.map_err(|error| Failure::new(error, hint))
+}
+
+fn reason(text: Option<&str>) -> Result<Option<String>, Failure> {
+    (text.map(parse_reason).transpose())
+        .map_err(|error| Failure::new(format!("`--reason`: {error}"), "use one short line"))
+}
+
+fn owner(text: Option<&str>) -> Result<Option<String>, Failure> {
+    let hint = "use a short name, such as `deploy`";
+    (text.map(parse_owner).transpose())
+        .map_err(|error| Failure::new(format!("`--owner`: {error}"), hint))
 }
 
 /// Sets an override, and waits for its `goal` if it moves VIPs.
 fn set(
     node: &AdminServer,
-    target: Result<OverrideTarget, String>,
-    setting: OverrideSetting,
-    close_after: Option<Duration>,
-    owner: Option<&str>,
+    request: &OverrideRequest,
     goal: Option<Goal>,
     arguments: &OverrideArguments,
 ) -> Result<OverrideReply, ErrorReport> {
-    let target = target.map_err(|error| {
-        Failure::new(
-            error,
-            "`chinthe status` lists services, backends, nodes and VIPs",
-        )
-    })?;
-    let default_duration = matches!(goal, Some(Goal::Moved { .. })).then_some(MOVE_DURATION);
-    let duration = arguments.duration.as_deref().or(default_duration);
-    let duration = duration
-        .map(parse_override_duration)
-        .transpose()
-        .map_err(|error| {
-            Failure::new(
-                format!("`--for`: {error}"),
-                "use a duration such as `30m` or `2h`",
-            )
-        })?;
-    let reason = (arguments.reason.as_deref().map(parse_reason).transpose())
-        .map_err(|error| Failure::new(format!("`--reason`: {error}"), "use one short line"))?;
-    let owner = owner.map(parse_owner).transpose().map_err(|error| {
-        Failure::new(
-            format!("`--owner`: {error}"),
-            "use a short name, such as `deploy`",
-        )
-    })?;
-    let request = OverrideRequest {
-        owner,
-        target,
-        settings: vec![setting],
-        duration,
-        close_after,
-        force: arguments.force,
-        reason,
-    };
-
     let before = goal
         .is_some()
         .then(|| admin::fetch_status_of(node, ""))
         .transpose()?;
-    let reply = admin::set_override(node, &request)?;
-    if arguments.json {
-        let json =
-            serde_json::to_string_pretty(&reply).expect("text and numbers can be written as JSON");
-        print(&format!("{json}\n"))?;
-    } else {
-        print(&summary(
-            &request.target,
-            &reply.overrides.entries,
-            reply.owner.as_deref(),
-        ))?;
-        if let Some(ended) = reply.ended {
-            print(&format!("connections ended: {ended}\n"))?;
-        }
-    }
-    for warning in &reply.warnings {
-        print_error(&warning_text(warning));
-    }
+    let reply = send(node, request, arguments.json)?;
     // A node that another owner still drains gets no VIP back.
-    let goal = goal.filter(|goal| !(matches!(goal, Goal::Ready(_)) && keeps_out(&reply)));
+    let goal = goal.filter(|goal| !(matches!(goal, Goal::Ready(_)) && reply.keeps_out()));
     let Some((goal, before)) = goal.zip(before) else {
         return Ok(reply);
     };
@@ -512,13 +324,40 @@ fn set(
         node,
         &before,
         arguments.force,
-        text_output(arguments),
+        text_output(arguments.json),
     )?;
     Ok(reply)
 }
 
-fn keeps_out(reply: &OverrideReply) -> bool {
-    reply.overrides.entries.iter().any(OverrideEntry::keeps_out)
+/// Sends a request, and prints the reply.
+fn send(
+    node: &AdminServer,
+    request: &OverrideRequest,
+    is_json: bool,
+) -> Result<OverrideReply, ErrorReport> {
+    let reply = admin::set_override(node, request)?;
+    if is_json {
+        let json =
+            serde_json::to_string_pretty(&reply).expect("text and numbers can be written as JSON");
+        print(&format!("{json}\n"))?;
+    } else {
+        for target in request.targets().map(|target| reply.completed(target)) {
+            let mut entries = reply.overrides.entries.clone();
+            if !request.further_weights.is_empty() {
+                entries.retain(|OverrideEntry { target: other, .. }| {
+                    other == target || target.includes(other) || other.includes(target)
+                });
+            }
+            print(&summary(target, &entries, reply.owner.as_deref()))?;
+        }
+        if let Some(ended) = reply.ended {
+            print(&format!("connections ended: {ended}\n"))?;
+        }
+    }
+    for warning in &reply.warnings {
+        print_error(&warning_text(warning));
+    }
+    Ok(reply)
 }
 
 /// Warns if the destination of a `move` has another configuration than the VIP's holder.

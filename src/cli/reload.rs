@@ -53,7 +53,7 @@ impl FirewallFindings {
     /// `None` if the node may be on another host, or if the file can't be used. The daemon then
     /// reports why.
     fn run(node: &TargetArguments, target: &AdminServer) -> Option<Self> {
-        let file = node.admin.is_none().then_some(&node.config)?;
+        let file = admin_target::is_local(node).then_some(&node.config)?;
         let baseline: Baseline = admin::fetch_baseline(target).ok()?;
         let (config, _) = config::load(file).ok()?;
         let additions = doctor::examine_additions(file, config.clone(), target, &baseline).ok()?;

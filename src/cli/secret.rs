@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::admin_target;
-use super::arguments::{RotateArguments, TargetArguments};
+use super::arguments::RotateArguments;
 use crate::output::print;
 use chinthe_config::{self as config, ErrorReport, Failure, Secret, files, read_secret_from};
 use chinthe_core::MemberState;
@@ -72,14 +72,7 @@ pub(super) fn rotate(arguments: &RotateArguments) -> Result<(), ErrorReport> {
             "run the command as root",
         )
     };
-    let local = TargetArguments {
-        config: arguments.config.clone(),
-        socket: None,
-        admin: None,
-        ca_file: None,
-        token_file: None,
-    };
-    let target = admin_target::target_with_token(&local)?;
+    let target = admin_target::local_with_token(&arguments.config)?;
     let reload = || admin::reload(&target, &admin::ReloadScope::Node { force: false });
     let id = secret_id(new.as_bytes());
 

@@ -7,17 +7,11 @@ use std::time::{Duration, Instant};
 
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_report::admin::{self, AdminServer};
-use chinthe_report::status::goal::{Delay, Goal, candidate, holder};
+use chinthe_report::status::goal::{BLOCKED_TIMEOUT, Delay, Goal, MOVE_TIMEOUT, candidate, holder};
 use chinthe_report::status::{Candidate, Status, Vip};
 
-/// The limit of the wait. A move can wait for the successor's next advertisement, and the longest
-/// interval is 40 s.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit if the node does not answer.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A move that looks blocked can become possible within this time, because an earlier command is still on its way to the
-/// nodes.
-const BLOCKED_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two requests grows from the first value to the second one.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
 
@@ -47,7 +41,7 @@ pub(super) fn await_goal(
         let waited = began.elapsed();
         let timeout = |delay: &Delay| match &status {
             Ok(_) if delay.is_blocked => BLOCKED_TIMEOUT,
-            Ok(_) => TIMEOUT,
+            Ok(_) => MOVE_TIMEOUT,
             Err(_) => ANSWER_TIMEOUT,
         };
         if delay.as_ref().is_none_or(|delay| waited >= timeout(delay)) {
@@ -71,14 +65,13 @@ pub(super) fn await_goal(
     }
 }
 
-/// After the end of an override the normal rules apply, so a blocked move is no error.
 fn report(
     goal: &Goal,
     Delay { is_blocked, text }: &Delay,
     say: TextOutput,
 ) -> Result<(), ErrorReport> {
     let hint = match goal {
-        Goal::Ready(_) | Goal::Home(_) if *is_blocked => {
+        _ if goal.is_end() && *is_blocked => {
             return say(&format!("note: {text}\n"));
         }
         Goal::Ready(_) | Goal::Home(_) => "the override has ended; see `chinthe status`".to_owned(),

@@ -249,8 +249,7 @@ impl<E: Table> Endpoint<E> {
         let equal = self.overrides.equal_nodes();
         self.confirmations
             .ask(&self.peers, equal, &mut self.asker, now);
-        let history = self.overrides.table.history();
-        for id in self.confirmations.take_answerable(history) {
+        for id in self.confirmations.take_answerable(&self.overrides.table) {
             self.answer(id, Vec::new(), now);
         }
         // If such a node returns, its next request makes this one fetch again.

@@ -877,6 +877,6 @@ fn the_published_values_have_the_text_that_other_versions_read() {
     let lines: Vec<_> = values
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
-    let expected = "cfg=abababababababab h=?? orph=[] proto=1 st=running t0=1000000000000";
+    let expected = "cfg=abababababababab dead=[] h=?? orph=[] proto=1 st=running t0=1000000000000";
     assert_eq!(lines.join(" "), expected);
 }

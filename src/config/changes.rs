@@ -112,6 +112,9 @@ impl<'a> Compared<'a> {
             .take_while(|(key, _)| key.path == option.path && key.owner == name)
             .map(|(_, value)| value.shown)
             .collect();
+        if values.is_empty() {
+            return String::new();
+        }
         format!(" at {}", values.join(", "))
     }
 }
@@ -121,6 +124,9 @@ impl ValueKey<'_> {
     /// `service.backend`. The owner of a backend's option is `SERVICE/BACKEND`, so the number of
     /// names is the depth of the table.
     fn table(&self) -> &'static str {
+        if self.path.starts_with("admin.token.") {
+            return key::ADMIN_TOKEN.setting.path;
+        }
         let depth = self.owner.split('/').count();
         let end = self
             .path
@@ -243,15 +249,21 @@ impl Difference {
 /// Compares two configurations as the node `me` sees them. The order of tables in the file doesn't
 /// matter.
 pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference {
-    let [before, after] = &Compared::of([before, after]);
     let mut found = Difference::default();
+    let file_tokens = before.admin.file_token().zip(after.admin.file_token());
+    if file_tokens.is_some_and(|(old, new)| old != new) {
+        found
+            .changed
+            .push("admin.token_file has another token".into());
+    }
+    let [before, after] = &Compared::of([before, after]);
     let mut in_both = BTreeMap::new();
     // Whether a named table is in both configurations. Tables that exist once always are.
     let mut is_in_both = |table: &'static str, name: &str| {
         let names = || &before.names(table) & &after.names(table);
         name.is_empty() || in_both.entry(table).or_insert_with(names).contains(name)
     };
-    for table in ["vip", "check", "service", "service.backend"] {
+    for table in ["admin.token", "vip", "check", "service", "service.backend"] {
         let old = before.names(table);
         let new = after.names(table);
         let added = new.difference(&old).map(|name| (*name, "added", after));

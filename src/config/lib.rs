@@ -53,8 +53,8 @@ pub use ipnet::IpNet;
 pub use self::changes::{Difference, admin_listeners_digest, difference, digest, hex};
 pub use self::documentation::{example, schema};
 pub use self::errors::{
-    APPLY_COMMAND, ErrorReport, Excerpt, Failure, Invisible, Lint, Problem, Problems, did_you_mean,
-    diff_command, is_control, list, printable, printable_lines, warnings,
+    APPLY_COMMAND, Confidential, ErrorReport, Excerpt, Failure, Invisible, Lint, Problem, Problems,
+    did_you_mean, diff_command, is_control, list, printable, printable_lines, warnings,
 };
 pub use self::file::{
     accepts, duration_text, is_interface, is_name, parse_duration, parse_endpoint, parse_listen,
@@ -70,15 +70,15 @@ pub use self::host::secret::{
 pub use self::host::text::{InvalidBytes, Text};
 pub use self::host::{files, identity, interfaces, secret};
 pub use self::model::{
-    ADDRESS_OWNER, Access, Active, Admin, AgentCheck, Announce, Authorities, Backend, Check,
-    CheckKind, ClientCertificate, Cluster, Config, ConnectionLog, Detail, Endpoint, Expect,
-    Expected, Facility, Family, Forward, HELLO_TIMEOUT, HealthCheck, HealthCheckKind, HttpCheck,
-    Identity, LARGEST_FILE, LARGEST_PEM_FILE, MAX_BACKENDS, MAX_CHECKS, MAX_NODES, MAX_RANGE_PORTS,
-    MAX_ROUTES, MAX_SHARED_PORTS, MAX_SPREAD_PORTS, MAX_VIP_ADDRESSES, MAX_VIPS, Metrics,
-    MysqlLogin, NameRoutes, Node, NodePort, Notify, Pattern, PerNode, Protocol, Proxy, Route,
-    ServedPorts, Service, SharedPort, SpreadBy, Step, TUNNEL, Timeouts, TlsOptions, Track,
-    Transport, Vip, VipAddress, Vrrp, includes, is_admitted, is_name_covered, name_key,
-    name_keys_for,
+    ADDRESS_OWNER, Access, Active, AddressSource, Admin, AgentCheck, Announce, Authorities,
+    Backend, Check, CheckKind, ClientCertificate, Cluster, Config, ConnectionLog, Detail, Endpoint,
+    Expect, Expected, Facility, Family, Forward, HELLO_TIMEOUT, HealthCheck, HealthCheckKind,
+    HttpCheck, Identity, LARGEST_FILE, LARGEST_PEM_FILE, MAX_BACKENDS, MAX_CHECKS, MAX_NODES,
+    MAX_RANGE_PORTS, MAX_ROUTES, MAX_SHARED_PORTS, MAX_SPREAD_PORTS, MAX_VIP_ADDRESSES, MAX_VIPS,
+    Metrics, MysqlLogin, NameRoutes, Node, NodePort, Notify, OwnPorts, Pattern, PerNode, Protocol,
+    Proxy, Right, Rights, Route, ServedPorts, Service, SharedPort, SpreadBy, Step, TUNNEL,
+    Timeouts, TlsOptions, Token, Track, Transport, Vip, VipAddress, Vrrp, includes, is_admitted,
+    is_name_covered, name_key, name_keys_for,
 };
 pub use self::resolve::parse;
 pub use self::settings::{configured_voters, core_settings, path_check_settings};

@@ -17,7 +17,7 @@ use ipnet::IpNet;
 use crate::model::{
     Access, Active, Announce, CheckHeader, CheckType, ConnectionLog, Destination, Detail, Endpoint,
     Facility, Family, Forward, MAX_NODES, MysqlLogin, OpenConnections, PassesOn, PerNode, Ports,
-    QuorumKind, SpreadBy, Transport, VipAddress, VrrpMode, Word,
+    QuorumKind, Right, SpreadBy, Transport, VipAddress, VrrpMode, Word,
 };
 
 /// An option with the type of its value: `Option` if it has no default, `Vec` for a list.
@@ -330,19 +330,29 @@ settings! {
     ADMIN: Table = "admin", Kind::Table, Optional(""), Reload,
         "The HTTP server for metrics, status and commands.";
     ADMIN_LISTEN: Option<SocketAddr> = "admin.listen", Kind::ListenOrNone, Default("\"127.0.0.1:7781\""), Restart,
-        "The TCP address of the HTTP server; \"\" for none. Other machines get only what `node_access` allows, unless they send the token.";
+        "The TCP address of the HTTP server; \"\" for none. Other machines get only what `node_access` allows, unless they send a token.";
     ADMIN_SOCKET: Option<PathBuf> = "admin.socket", Kind::PathOrNone, Default("\"/run/chinthe/admin.sock\""), Restart,
         "The Unix socket of the HTTP server, which local commands use; \"\" for none. The directory is created.";
-    ADMIN_TOKEN_FILE: Option<PathBuf> = "admin.token_file", Kind::Path, Commented("\"/etc/chinthe/token\""), Restart,
-        "The file with the token that a client has to send over TCP to make changes, such as a drain, or to read what is not public, such as the output of commands: at least 16 characters, readable only by its owner and its group. Without a token, changes are accepted on the Unix socket only.";
+    ADMIN_TOKEN_FILE: Option<PathBuf> = "admin.token_file", Kind::Path, Commented("\"/etc/chinthe/token\""), Reload,
+        "The file with a token that has all rights: at least 16 characters, readable only by its owner and its group. Each reload reads the file again. Without it and without `[[admin.token]]`, changes are accepted on the Unix socket only.";
     ADMIN_NODE_PORT: Option<u16> = "admin.node_port", Kind::Integer(1024, 65_535), Commented("7781"), Reload,
         "Also listen on this port of each node's own address, for Prometheus and other machines. Unlike 0.0.0.0 in `listen`, it doesn't open the port on the virtual IPs.";
     ADMIN_NODE_ACCESS: Access = "admin.node_access", Kind::Word(Access::WORDS), Default("\"metrics\""), Reload,
-        "What clients of `node_port` may do, and other machines that use `listen` without the token. metrics: get metrics, scrape targets, /livez, /readyz and /active. read: also see page, status and events. write: also make changes, with the token.";
+        "What clients of `node_port` may do, and other machines that use `listen` without a token. metrics: get metrics, scrape targets, /livez, /readyz and /active. read: also see page, status and events. write: also make the changes that their token allows.";
     ADMIN_CERTIFICATE_FILE: Option<PathBuf> = "admin.certificate_file", Kind::Path, Commented("\"/etc/chinthe/certificate.pem\""), Reload,
         "Use TLS on `node_port`, with the certificate and its chain in this PEM file. Each reload reads the file again.";
     ADMIN_KEY_FILE: Option<PathBuf> = "admin.key_file", Kind::Path, Commented("\"/etc/chinthe/key.pem\""), Reload,
         "The PEM file with the certificate's private key. Default: `certificate_file`.";
+    ADMIN_TOKEN: Tables = "admin.token", Kind::Tables, Commented(""), Reload,
+        "A token with a name and rights, for a program or a person on another machine. `chinthe token NAME` makes one. Remove its table to revoke it.";
+    ADMIN_TOKEN_NAME: String = "admin.token.name", Kind::Name, Required("\"pipeline\""), Reload,
+        "The name in events, and in the owners of its overrides.";
+    ADMIN_TOKEN_SHA256: String = "admin.token.sha256", Kind::Text, Required("\"4f1c0b6a9d2e8735c1a0f6b3d8e2947a5c3b1e0f9d8a7c6b5e4f3a2d1c0b9e8f\""), Reload,
+        "The SHA-256 hash of the token's text, in hexadecimal.";
+    ADMIN_TOKEN_MAY: Vec<Right> = "admin.token.may", Kind::NonEmpty(&Kind::Word(Right::WORDS)), Required("[\"backends\"]"), Reload,
+        "Its rights. read: clients, connections, and the addresses and outputs in status and events. register: add and remove. backends: drain, maint, ready and weight of backends. block: block and unblock. nodes: drain, maint and ready of nodes, and move. all: everything, also reload, upgrade and `--force`.";
+    ADMIN_TOKEN_SERVICES: Vec<String> = "admin.token.services", Kind::NonEmpty(&Kind::Name), Commented("[\"myweb\"]"), Reload,
+        "Limits all rights but \"nodes\" and \"all\" to these services. Default: all services.";
 
     METRICS: Table = "metrics", Kind::Table, Optional(""), Reload,
         "What `/metrics` contains.";
@@ -651,16 +661,28 @@ settings! {
         "A server that gets connections of this service. HAProxy: `server`.";
     SERVICE_BACKEND_NAME: String = "service.backend.name", Kind::Name, Required("\"web1\""), Reload,
         "The name, unique within the service.";
-    SERVICE_BACKEND_ADDRESS: Endpoint = "service.backend.address", Kind::Endpoint(None), Required("\"192.168.56.11:80\""), Reload,
-        "Host and port. Up to 64 addresses of a host name are used. A name that begins with `_` and has no port is that of SRV records: \"_postgresql._tcp.example.net\". The daemon starts even if the lookup fails.";
+    SERVICE_BACKEND_ADDRESS: Option<Endpoint> = "service.backend.address", Kind::Endpoint(None), Optional("\"192.168.56.11:80\""), Reload,
+        "Host and port. Up to 1,000 addresses of a host name are used. A name that begins with `_` and has no port is that of SRV records: \"_postgresql._tcp.example.net\". The daemon starts even if the lookup fails.";
+    SERVICE_BACKEND_ADDRESSES: Vec<Endpoint> = "service.backend.addresses", Kind::NonEmpty(&Kind::Endpoint(None)), Commented("[\"192.168.56.11:80\", \"192.168.56.12:80\"]"), Reload,
+        "Instead of `address`: a group of up to 1,000 IP addresses, each with its port.";
+    SERVICE_BACKEND_REGISTER: Table = "service.backend.register", Kind::Inline, Commented(""), Reload,
+        "Instead of `address`: a group of up to 1,000 addresses, which `chinthe add` and `chinthe remove` change.";
+    SERVICE_BACKEND_REGISTER_FROM: Vec<IpNet> = "service.backend.register.from", Kind::NonEmpty(&Kind::Network), Required("[\"192.168.57.0/24\"]"), Reload,
+        "The networks from which addresses can be added.";
+    SERVICE_BACKEND_REGISTER_PORT: Option<u16> = "service.backend.register.port", Kind::Integer(1, 65_535), Commented("8080"), Reload,
+        "The port of all addresses, which commands can then leave out. Default: any port.";
+    SERVICE_BACKEND_REGISTER_FORGET_AFTER: Option<Duration> = "service.backend.register.forget_after", Kind::Duration(Duration::from_secs(1), Duration::from_secs(366 * 24 * 3600)), Commented("\"10m\""), Reload,
+        "Remove an address that has been down on all running nodes for this time, while another one was up. Default: never.";
     SERVICE_BACKEND_FAMILY: Family = "service.backend.family", Kind::Word(Family::WORDS), Default("\"any\""), Reload,
         "Use only the \"ipv4\" or only the \"ipv6\" addresses of the backend's host name. With \"prefer-ipv4\" or \"prefer-ipv6\", the addresses of the other IP version are used if the name has none of the preferred one. HAProxy: `ipv4@`, `resolve-prefer`.";
     SERVICE_BACKEND_WEIGHT: u16 = "service.backend.weight", Kind::Integer(0, 256), Default("1"), Reload,
-        "The backend's share of new connections relative to the other weights. 0: none.";
+        "The backend's share of new connections relative to the other weights. 0: none. Its addresses divide it among them.";
+    SERVICE_BACKEND_WEIGHT_PER_ADDRESS: bool = "service.backend.weight_per_address", Kind::Flag, Default("false"), Reload,
+        "Give each address the whole `weight`, so that a larger group gets more connections. HAProxy: `server-template`.";
     SERVICE_BACKEND_BACKUP: bool = "service.backend.backup", Kind::Flag, Default("false"), Reload,
         "Use this backend only while all other backends are down or take no new connections, as after `drain`. A failed connection to another backend is not enough: its health check has to mark it as down. Of several such backends, the first one in the file is used.";
     SERVICE_BACKEND_MAX_CONNECTIONS: Option<usize> = "service.backend.max_connections", CONNECTIONS, Commented("100"), Reload,
-        "The number of connections that all nodes together may have open to the backend; with a host name, to each of its addresses. When all backends that a client may get have reached their limits, the client waits for up to `timeout.queue`. Default: no limit.";
+        "The number of connections that all nodes together may have open to the backend; with several addresses, to each of them. When all backends that a client may get have reached their limits, the client waits for up to `timeout.queue`. Default: no limit.";
     SERVICE_BACKEND_SEND_PROXY: Option<ProxyHeader> = "service.backend.send_proxy", Kind::Word(ProxyHeader::WORDS), Commented("\"v1\""), Reload,
         "The service's `send_proxy` for this backend alone.";
     SERVICE_BACKEND_CHECK: Table = "service.backend.check", Kind::Override("service.check"), Commented("{ port = 8008 }"), Reload,

@@ -79,6 +79,10 @@ pub enum Output {
         backend: BackendId,
         change: VerdictChange,
     },
+    /// A backend with `register` has other addresses, which the health checks need.
+    AddressesChanged { backend: BackendId },
+    /// A registered address has been down for its backend's `forget_after`, and is removed.
+    AddressForgotten { target: OverrideTarget },
     /// The verdict of a `[[check]]` has changed.
     CheckChanged {
         check: CheckId,

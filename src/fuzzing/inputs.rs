@@ -215,6 +215,7 @@ impl Values<'_> {
                     admin: self.read()?,
                     absent_nodes: self.read()?,
                     orphaned_overrides: self.read()?,
+                    dead_addresses: self.read()?,
                 },
                 wall_clock: self.read()?,
             },

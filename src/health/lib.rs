@@ -28,7 +28,7 @@ mod thread;
 
 pub mod trial;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub use self::transport::tls::read_tls_files;
 use self::tasks::backends::{BackendCheck, CheckedBackend, Down};
 use self::tasks::{Reporter, Task, backends, notify, path_checks, tracked};
 use self::thread::TaskThread;
-use chinthe_config::{Check, Service};
+use chinthe_config::{Check, OwnPorts, Service};
 use chinthe_model::{BackendId, CheckId};
 
 /// Controls both threads. Dropping it stops all checks and kills their commands, after a short
@@ -68,6 +68,8 @@ enum Order {
         backends: Vec<CheckedBackend>,
         commands: Vec<Check>,
     },
+    SetOwnPorts(OwnPorts),
+    SetRegistered(BackendId, BTreeSet<SocketAddr>),
     CheckNow(BackendId),
     RunNow(CheckId),
     SetDown(BackendId, Down),
@@ -96,6 +98,16 @@ impl HealthChecks {
             backends: backends::targets(services),
             commands: checks.to_vec(),
         });
+    }
+
+    /// Sets where the proxy listens. A backend fails its check there.
+    pub fn set_own_ports(&self, ports: OwnPorts) {
+        self.order(Order::SetOwnPorts(ports));
+    }
+
+    /// Sets the addresses of a backend with `register`. New ones are checked at once.
+    pub fn set_registered(&self, backend: BackendId, addresses: BTreeSet<SocketAddr>) {
+        self.order(Order::SetRegistered(backend, addresses));
     }
 
     /// Checks a backend now instead of after its interval, but at most once in 20 ms. Does nothing
@@ -148,6 +160,7 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
     let mut backends: BTreeMap<BackendId, BackendCheck> = BTreeMap::new();
     let mut commands: BTreeMap<CheckId, (Check, Arc<Notify>, Task)> = BTreeMap::new();
     let lookups = tasks::lookups::Lookups::default();
+    let loops = tasks::loops::Loops::default();
     let mut notifier = notify::Notifier::default();
     while let Some(order) = orders.recv().await {
         match order {
@@ -162,7 +175,14 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                         Some(unchanged) if *unchanged.target == target => unchanged,
                         before => {
                             started += 1;
-                            BackendCheck::start(target, started - 1, before, &lookups, &report)
+                            BackendCheck::start(
+                                target,
+                                started - 1,
+                                before,
+                                &lookups,
+                                &loops,
+                                &report,
+                            )
                         }
                     };
                     backends.insert(check.target.id, check);
@@ -181,6 +201,12 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                         (check, request, task)
                     });
                     commands.insert(id, command);
+                }
+            }
+            Order::SetOwnPorts(ports) => loops.set_ports(ports),
+            Order::SetRegistered(backend, addresses) => {
+                if let Some(check) = backends.get(&backend) {
+                    check.set_registered(addresses);
                 }
             }
             Order::CheckNow(backend) => {

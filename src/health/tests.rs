@@ -34,7 +34,8 @@ fn target(id: BackendId, endpoint: &Endpoint, interval: Duration) -> CheckedBack
     CheckedBackend {
         id,
         name: ["web".into(), id.0.to_string()],
-        endpoint: endpoint.clone(),
+        service: chinthe_model::ServiceId(1),
+        source: endpoint.clone().into(),
         family: chinthe_config::Family::Any,
         check: Arc::new(check),
         strict_weight: None,

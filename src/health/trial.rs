@@ -12,8 +12,9 @@ use crate::probes::agent::{self, Agent};
 use crate::probes::steps::Passed;
 use crate::tasks::backends::{self, CheckedBackend, GROUP_DISTANCE, GROUP_SIZE};
 use crate::tasks::lookups::Lookups;
+use crate::tasks::loops::Loops;
 use crate::tasks::{names, tracked};
-use chinthe_config::{Check, HealthCheckKind, Service};
+use chinthe_config::{Check, HealthCheckKind, OwnPorts, Service};
 use chinthe_model::{CheckFailure, CommandFailure, LastLines, TRIAL_TIME_LIMIT, TrialResults};
 
 /// The shortest time between the start of a check and that of its repetition.
@@ -21,9 +22,14 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// How long a check may outlast its timeout. A command that ignores `SIGTERM` is killed then.
 const GRACE: Duration = Duration::from_millis(500);
 
+/// One address that passes is enough, so only this many of a backend are tried.
+const TRIED_ADDRESSES: usize = 64;
+
 /// Runs `checks` and the health checks of `services` side by side, with the privileges of the
 /// calling thread. Each failed one is repeated once. Blocks for up to [`TRIAL_TIME_LIMIT`].
-pub fn run(services: &[Service], checks: Vec<Check>) -> io::Result<TrialResults> {
+pub fn run(services: &[Service], checks: Vec<Check>, ports: OwnPorts) -> io::Result<TrialResults> {
+    let loops = Loops::default();
+    loops.set_ports(ports);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -32,10 +38,11 @@ pub fn run(services: &[Service], checks: Vec<Check>) -> io::Result<TrialResults>
         let mut of_backends = JoinSet::new();
         let lookups = Lookups::default();
         for (number, backend) in backends::targets(services).into_iter().enumerate() {
-            let (backend, lookups) = (Arc::new(backend), lookups.clone());
+            let (backend, lookups, loops) = (Arc::new(backend), lookups.clone(), loops.clone());
             of_backends.spawn(async move {
                 sleep(GROUP_DISTANCE * (number / GROUP_SIZE) as u32).await;
-                let result = repeat_if_failed(deadline, || check_backend(&backend, &lookups)).await;
+                let result =
+                    repeat_if_failed(deadline, || check_backend(&backend, &lookups, &loops)).await;
                 (
                     backend.id,
                     result.filter(|result| *result != Err(CheckFailure::Resources)),
@@ -86,11 +93,25 @@ where
 async fn check_backend(
     backend: &Arc<CheckedBackend>,
     lookups: &Lookups,
+    loops: &Loops,
 ) -> Option<Result<(), CheckFailure>> {
-    let lookup = names::look_up_once(&backend.endpoint, backend.family, lookups);
+    let lookup = names::look_up_once(&backend.source, backend.family, lookups);
     let addresses = timeout(backend.check.timeout + GRACE, lookup).await;
     let mut checks = JoinSet::new();
-    for address in addresses.unwrap_or_default() {
+    let mut result = Err(if backend.source.is_name() {
+        CheckFailure::Resolve
+    } else {
+        CheckFailure::NoAddress
+    });
+    for address in addresses
+        .unwrap_or_default()
+        .into_iter()
+        .take(TRIED_ADDRESSES)
+    {
+        if loops.contains(backend.service, address) {
+            result = Err(CheckFailure::Loop);
+            continue;
+        }
         let backend = Arc::clone(backend);
         checks.spawn(async move {
             tokio::try_join!(
@@ -100,7 +121,7 @@ async fn check_backend(
             .map(drop)
         });
     }
-    let mut result = Err(CheckFailure::Resolve);
+
     while result.is_err()
         && let Some(next) = checks.join_next().await
     {

@@ -56,14 +56,44 @@ pub enum CheckFailure {
     /// check.
     #[strum(to_string = "no TLS: the server refuses the handshake")]
     TlsRefused,
+    /// The address leads to the proxy, so one client would open connections without end.
+    #[strum(to_string = "only chinthe itself listens there")]
+    Loop,
+    /// No command has added an address to the backend.
+    #[strum(to_string = "it has no address")]
+    NoAddress,
 }
 
+/// Stands for a text that only some readers get.
+pub const NOT_SHOWN: &str = "(not shown)";
+
 impl CheckFailure {
+    /// Removes what a server or a command has written, because it can repeat a password.
+    pub fn conceal(&mut self) {
+        match self {
+            Self::Answer(text) | Self::Agent(text) => NOT_SHOWN.clone_into(text),
+            Self::Command(failure) => failure.conceal(),
+            Self::Refused
+            | Self::Timeout
+            | Self::Unreachable
+            | Self::Resolve
+            | Self::Resources
+            | Self::Closed
+            | Self::Tls(_)
+            | Self::Status(_)
+            | Self::Other
+            | Self::TlsRefused
+            | Self::Loop
+            | Self::NoAddress => {}
+        }
+    }
+
     /// The kind of the failure. A command that takes too long counts as a timeout.
     pub fn kind(&self) -> FailureKind {
         match self {
             Self::Command(CommandFailure::Timeout(_)) => FailureKind::Timeout,
             Self::TlsRefused => FailureKind::Tls,
+            Self::Loop | Self::NoAddress => FailureKind::Other,
             other => other.into(),
         }
     }
@@ -129,6 +159,25 @@ pub enum CommandFailure {
         to_string = "`hidepid` of /proc hides other users' processes, so `{0}` can't find them"
     )]
     Hidden(String),
+}
+
+impl CommandFailure {
+    /// Removes the command's output, and each part of the command itself.
+    pub fn conceal(&mut self) {
+        match self {
+            Self::Status(_, output) | Self::Signal(_, output) | Self::Timeout(output) => {
+                output.0.clear();
+            }
+            Self::Writable(text) | Self::Hidden(text) => NOT_SHOWN.clone_into(text),
+            Self::Server(failure) => failure.conceal(),
+            Self::Start(_)
+            | Self::Resources
+            | Self::NoProcess(_)
+            | Self::LinkDown(_)
+            | Self::Number(_)
+            | Self::Unreadable(_) => {}
+        }
+    }
 }
 
 /// The last lines of a command's output, as one short line without control characters.

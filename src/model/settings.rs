@@ -1,8 +1,10 @@
 //! The part of the configuration that the core needs.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::timing::Timing;
@@ -188,7 +190,7 @@ pub struct BackendSettings {
     pub id: BackendId,
     /// The backend's name, which operator overrides refer to.
     pub name: String,
-    /// The backend's IP address and port, or its DNS name.
+    /// Where the backend's addresses come from.
     pub address: BackendAddress,
     /// The longest time between two results of the backend's health check: interval plus timeout.
     pub check_interval: Duration,
@@ -212,6 +214,8 @@ pub struct BackendSettings {
     pub has_indirect_check: bool,
     /// The configured share of new connections, 0 to 256.
     pub weight: u16,
+    /// Each address has the `weight`. Otherwise the addresses share it.
+    pub weight_per_address: bool,
     /// The backend is a backup: it gets clients only while no backend before it in the list is up.
     pub is_backup: bool,
     /// How many connections each address may have from all nodes together; `None` for no limit.
@@ -227,6 +231,35 @@ pub enum BackendAddress {
     Fixed(SocketAddr),
     /// A DNS name. `HealthInput::Resolved` delivers its addresses.
     Name(String),
+    /// The `addresses` of the file, in its order.
+    List(Arc<[SocketAddr]>),
+    /// Commands add and remove the addresses.
+    Registered(Arc<Registration>),
+}
+
+/// The most addresses of one backend.
+pub const MAX_GROUP_ADDRESSES: usize = 1000;
+/// The most addresses of all backends together.
+pub const MAX_CLUSTER_ADDRESSES: usize = 10_000;
+
+/// `register`: which addresses commands may add to a backend.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Registration {
+    /// The networks of the servers.
+    pub from: Vec<IpNet>,
+    /// The only port of the servers; `None` allows each one.
+    pub port: Option<u16>,
+    /// An address is removed when it has been down for this time.
+    pub forget_after: Option<Duration>,
+}
+
+impl Registration {
+    /// Whether the backend may have this address.
+    pub fn admits(&self, address: SocketAddr) -> bool {
+        self.port.is_none_or(|port| port == address.port())
+            && self.from.iter().any(|from| from.contains(&address.ip()))
+    }
 }
 
 impl Default for BackendAddress {

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::table::OverrideTable;
 use crate::ask::{Asker, QuestionId, Subject, to_json};
 use crate::peer::Peers;
 use chinthe_core::{MemberId, OverrideHistory, OverrideStamp, Time};
@@ -76,8 +77,8 @@ impl Confirmations {
 
     /// Removes the questions about commands that this node applies by now. Its history takes a stamp only
     /// together with all rows that differed, so it has the command or a later one that replaces it.
-    pub(crate) fn take_answerable(&mut self, own: &OverrideHistory) -> Vec<QuestionId> {
-        self.take_where(|_, stamp| own.has_seen(stamp))
+    pub(crate) fn take_answerable(&mut self, own: &OverrideTable) -> Vec<QuestionId> {
+        self.take_where(|_, stamp| own.applies(stamp))
     }
 
     pub(crate) fn take_of_stopped_nodes(&mut self, peers: &Peers) -> Vec<QuestionId> {

@@ -5,6 +5,7 @@
 //! a command costs a 256th of the table.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::validity::{is_valid_history, is_valid_override};
 use crate::replicate::{Merged, Table};
 use chinthe_core::{
-    Input, MemberId, Override, OverrideHistory, OverrideTarget, Overrides, PortableOverride, Time,
-    splitmix64,
+    Input, MemberId, Override, OverrideHistory, OverrideStamp, OverrideTarget, Overrides,
+    PortableOverride, Time, splitmix64,
 };
 use chinthe_wire::text_hash;
 
@@ -51,8 +52,8 @@ impl OverrideTable {
         }
         self.overrides = Arc::clone(overrides);
         (self.buckets, self.hashes) = Default::default();
-        for (target, entry) in overrides.iter() {
-            let of_target = text_hash(&serde_json::to_string(target).unwrap_or_default());
+        for (target, entry) in overrides.rows() {
+            let of_target = hash_of_target(target);
             // An exact expiry replaces an estimated one, so these two have to differ.
             let parts = [
                 entry.stamp.milliseconds,
@@ -67,6 +68,11 @@ impl OverrideTable {
         }
     }
 
+    /// Whether the core applies this command, or a later one that replaces it.
+    pub(crate) fn applies(&self, command: OverrideStamp) -> bool {
+        self.overrides.has_taken(command)
+    }
+
     pub(crate) fn history(&self) -> &OverrideHistory {
         self.overrides.history()
     }
@@ -75,9 +81,28 @@ impl OverrideTable {
         &self,
         is_selected: impl Fn(&Bucket) -> bool,
     ) -> impl Iterator<Item = (&OverrideTarget, &Override)> {
-        let entries = self.buckets.iter().zip(self.overrides.iter());
+        let entries = self.buckets.iter().zip(self.overrides.rows());
         entries.filter_map(move |(bucket, entry)| is_selected(bucket).then_some(entry))
     }
+}
+
+/// Each command has all rows hashed again, and most are addresses. So those take a short way.
+fn hash_of_target(target: &OverrideTarget) -> u64 {
+    let OverrideTarget::Address {
+        service,
+        backend,
+        address,
+    } = target
+    else {
+        return text_hash(&serde_json::to_string(target).unwrap_or_default());
+    };
+    let ip = match address.ip() {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
+        IpAddr::V6(ip) => ip.to_bits(),
+    };
+    let names = service.bytes().chain([b'/']).chain(backend.bytes());
+    let numbers = [(ip >> 64) as u64, ip as u64, address.port().into()];
+    names.map(u64::from).chain(numbers).fold(0, mix)
 }
 
 fn mix(hash: u64, part: u64) -> u64 {

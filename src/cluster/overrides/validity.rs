@@ -2,7 +2,7 @@
 
 use chinthe_config::{is_name, parse_network};
 use chinthe_core::{
-    MAX_OVERRIDE_DURATION, MAX_OVERRIDE_TEXT, MAX_OWNER_LABEL, Override, OverrideHistory,
+    Caller, MAX_OVERRIDE_DURATION, MAX_OVERRIDE_TEXT, MAX_OWNER_LABEL, Override, OverrideHistory,
     OverrideTarget, OverrideValue,
 };
 
@@ -17,7 +17,7 @@ pub fn is_valid_history(history: &OverrideHistory) -> bool {
 /// Whether an operator could have set this override: the target's names are valid, the value suits that
 /// kind of target, and stamp and texts are in range.
 pub fn is_valid_override(target: &OverrideTarget, entry: &Override) -> bool {
-    use OverrideValue::{Blocked, Holder, State, Weight};
+    use OverrideValue::{Blocked, Holder, Registered, State, Weight};
     let suits_backend = matches!(entry.value, State(_) | Weight(None | Some(..=256)));
     let suits = match target {
         OverrideTarget::Vip { vip } => is_name(vip) && matches!(entry.value, Holder(_)),
@@ -28,14 +28,24 @@ pub fn is_valid_override(target: &OverrideTarget, entry: &Override) -> bool {
                 && matches!(entry.value, Blocked(_))
         }
         OverrideTarget::Everywhere { backend } => is_name(backend) && suits_backend,
-        OverrideTarget::Backend { service, backend }
-        | OverrideTarget::Address {
+        OverrideTarget::Backend { service, backend } => {
+            is_name(service) && is_name(backend) && suits_backend
+        }
+        OverrideTarget::Address {
             service, backend, ..
-        } => is_name(service) && is_name(backend) && suits_backend,
+        } => {
+            // The bound of the table's size counts on short rows for the addresses.
+            let is_bare = || *entry == Override::new(entry.value, entry.stamp);
+            is_name(service)
+                && is_name(backend)
+                && (suits_backend || matches!(entry.value, Registered(_)) && is_bare())
+        }
     };
     suits
         && (entry.owner.as_ref()).is_none_or(|owner| {
-            entry.value.kind().has_owner() && owner.label.len() <= MAX_OWNER_LABEL
+            entry.value.kind().has_owner()
+                && owner.label.len() <= MAX_OWNER_LABEL
+                && !matches!(&owner.caller, Caller::NamedToken(name) if !is_name(name))
         })
         && entry.stamp.milliseconds < LATEST_STAMP
         && entry

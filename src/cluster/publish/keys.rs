@@ -41,6 +41,8 @@ keys! {
     ABSENT_NODES: Slots<Vec<NodeRecord>, 6> = "off/";
     /// The overrides whose target the node doesn't have.
     ORPHANS: Json<BTreeSet<OverrideStamp>> = "orph";
+    /// The registered addresses that have been down on the node for their `forget_after`; `null` on a witness.
+    DEAD_ADDRESSES: Json<Option<BTreeSet<OverrideStamp>>> = "dead";
     /// The most urgent problems that only this node may see.
     PROBLEMS: Slots<serde_json::Value, 10> = "pb/";
     /// The id of each service and backend that has had connections, with the open ones and their total.

@@ -160,6 +160,7 @@ impl ClusterView {
             keys::ADMIN_ADDRESS.write(admin.map(|at| at.to_string()).unwrap_or_default()),
             keys::CLUSTER_START.write(&self.started),
             keys::ORPHANS.write(&core.orphaned_overrides()),
+            keys::DEAD_ADDRESSES.write(&core.dead_addresses()),
         ];
         let absent: Vec<_> = core.roster().absent_node_records().cloned().collect();
         values.extend(keys::ABSENT_NODES.write(absent.chunks(RECORDS_PER_SLOT).map(<[_]>::to_vec)));
@@ -281,5 +282,8 @@ fn read_member(values: &Values, id_of: fn(&str) -> MemberId) -> MemberGossip {
         admin: admin.filter(|address| address.port() != 0),
         absent_nodes: records.filter_map(with_id).collect(),
         orphaned_overrides: keys::ORPHANS.read(values).unwrap_or_default(),
+        dead_addresses: keys::DEAD_ADDRESSES
+            .read(values)
+            .unwrap_or(Some(BTreeSet::new())),
     }
 }

@@ -23,6 +23,10 @@ fn table(path: &str) -> Value {
     let required = settings().filter(|setting| matches!(setting.absent, Absent::Required(_)));
     let required: Vec<&str> = required.map(Setting::key).collect();
     let mut table = json!({ "type": "object", "properties": properties, "required": required, "additionalProperties": false });
+    if path == "service.backend" {
+        let sources = ["address", "addresses", "register"].map(|key| json!({ "required": [key] }));
+        table["oneOf"] = json!(sources);
+    }
     if path == "vip" {
         let has_route =
             json!({ "properties": { "announce": { "const": "route" } }, "required": ["announce"] });

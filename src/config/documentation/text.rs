@@ -48,8 +48,22 @@ fn write_table(out: &mut String, setting: &Setting) {
                 write_comment(out, "", setting.meaning);
                 write_line(out, &format!("[{}]\n{text}", setting.path));
             }
+            (Kind::Tables, Absent::Commented(_)) => write_commented_table(out, setting),
             _ => write_table(out, setting),
         }
+    }
+}
+
+/// A table that a copy of the example must not have in force.
+fn write_commented_table(out: &mut String, setting: &Setting) {
+    let mut table = String::new();
+    write_table(&mut table, setting);
+    for line in table.lines() {
+        let is_setting = !line.is_empty() && !line.starts_with('#');
+        write_line(
+            out,
+            &format!("{}{line}", if is_setting { "# " } else { "" }),
+        );
     }
 }
 

@@ -5,6 +5,8 @@ use std::fmt::Display;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::confidential::Confidential;
+
 /// An error with the next step for the operator. `Display` shows only the message.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Error, Serialize, Deserialize)]
 #[error("{message}")]
@@ -42,6 +44,9 @@ impl Failure {
 pub struct ErrorReport {
     lines: String,
     first_message: String,
+    /// The kind, line and option of the first error, if that is a mistake in the file.
+    #[serde(default)]
+    pub(super) mistake: Option<String>,
 }
 
 impl ErrorReport {
@@ -51,6 +56,7 @@ impl ErrorReport {
         Self {
             first_message: lines.clone(),
             lines,
+            mistake: None,
         }
     }
 
@@ -87,6 +93,13 @@ impl ErrorReport {
     pub fn first_message(&self) -> &str {
         &self.first_message
     }
+
+    /// The message of the first error, for the status and the events.
+    pub fn cause(&self) -> Confidential {
+        let brief = self.mistake.as_deref();
+        let brief = brief.unwrap_or("only a reader with the right `read` gets the reason");
+        Confidential::new(&self.first_message, brief)
+    }
 }
 
 impl From<Failure> for ErrorReport {
@@ -94,6 +107,7 @@ impl From<Failure> for ErrorReport {
         let report = Self {
             lines: format!("error: {message}"),
             first_message: message,
+            mistake: None,
         };
         match hint {
             Some(hint) => report.with_hint(&hint),

@@ -62,6 +62,29 @@ pub struct Problems {
     pub file: String,
     /// Never empty.
     pub list: Vec<Problem>,
+    first: Mistake,
+}
+
+/// What each reader may know of a mistake. No field can hold text from the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Mistake {
+    kind: MistakeKind,
+    line: usize,
+    /// The path of the innermost option around the mistake.
+    option: Option<&'static str>,
+}
+
+impl Display for Mistake {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = match self.kind {
+            MistakeKind::Syntax => "is not valid TOML",
+            MistakeKind::Value => "has a wrong value",
+            MistakeKind::UnknownKey => "has an unknown key",
+            MistakeKind::Absence => "lacks an option",
+        };
+        write!(f, "line {} {kind}", self.line)?;
+        self.option.map_or(Ok(()), |path| write!(f, " in `{path}`"))
+    }
 }
 
 impl Problems {
@@ -76,6 +99,11 @@ impl Problems {
         Self {
             file: file.to_owned(),
             list: vec![problem],
+            first: Mistake {
+                kind: MistakeKind::Syntax,
+                line,
+                option: None,
+            },
         }
     }
 }
@@ -90,7 +118,7 @@ impl Display for Problems {
 
 impl From<Problems> for ErrorReport {
     fn from(problems: Problems) -> Self {
-        let Problems { file, list } = problems;
+        let Problems { file, list, first } = problems;
         let failure = |Problem {
                            line,
                            column,
@@ -100,7 +128,9 @@ impl From<Problems> for ErrorReport {
             message: format!("{file}:{line}:{column}: {message}"),
             hint,
         };
-        list.into_iter().map(failure).collect()
+        let mut report: Self = list.into_iter().map(failure).collect();
+        report.mistake = Some(first.to_string());
+        report
     }
 }
 
@@ -122,6 +152,8 @@ pub(crate) struct Findings<'t> {
     lines: Vec<usize>,
     problems: Vec<(usize, MistakeKind, Problem)>,
     lints: Vec<(usize, Lint)>,
+    /// Where the file has the value of each option.
+    options: Vec<(Range<usize>, &'static str)>,
     /// After this offset only syntax errors are reliable.
     lost_at: usize,
 }
@@ -133,6 +165,8 @@ pub(crate) enum MistakeKind {
     Syntax,
     /// A wrong value.
     Value,
+    /// A key that its table can't have.
+    UnknownKey,
     /// A missing option. A syntax error may have hidden it.
     Absence,
 }
@@ -147,6 +181,7 @@ impl<'t> Findings<'t> {
             lines,
             problems: Vec::new(),
             lints: Vec::new(),
+            options: Vec::new(),
             lost_at: usize::MAX,
         }
     }
@@ -179,6 +214,11 @@ impl<'t> Findings<'t> {
             &message.to_string(),
             Some(&hint.to_string()),
         );
+    }
+
+    /// Records that the value of the option with this `path` is at `span`.
+    pub(crate) fn record_option(&mut self, span: Range<usize>, path: &'static str) {
+        self.options.push((span, path));
     }
 
     /// After `offset` only syntax errors will be reported.
@@ -241,7 +281,9 @@ impl<'t> Findings<'t> {
         if !broken.is_empty() {
             self.problems.retain(|(start, kind, problem)| match kind {
                 MistakeKind::Syntax => true,
-                MistakeKind::Value => *start < self.lost_at && !broken.contains(&problem.line),
+                MistakeKind::Value | MistakeKind::UnknownKey => {
+                    *start < self.lost_at && !broken.contains(&problem.line)
+                }
                 MistakeKind::Absence => false,
             });
         }
@@ -249,6 +291,7 @@ impl<'t> Findings<'t> {
         self.problems
             .sort_by_key(|(start, kind, _)| (*start, *kind));
         self.problems.dedup();
+        let first = self.first_mistake();
         let problems = self.problems.drain(..);
         let problems = problems.map(|(start, _, problem)| (start, problem));
         let problems = problems.collect();
@@ -261,7 +304,19 @@ impl<'t> Findings<'t> {
         Err(Problems {
             file: file.to_owned(),
             list,
+            first,
         })
+    }
+
+    /// Call this when the mistakes are sorted. A file with a syntax error keeps at least that one.
+    fn first_mistake(&self) -> Mistake {
+        let (start, kind, problem) = &self.problems[0];
+        let around = self.options.iter().filter(|(span, _)| span.contains(start));
+        Mistake {
+            kind: *kind,
+            line: problem.line,
+            option: around.min_by_key(|(span, _)| span.len()).map(|one| one.1),
+        }
     }
 
     /// Records a mistake, with or without a hint.

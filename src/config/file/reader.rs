@@ -90,6 +90,7 @@ impl<'f, 't> Reader<'f, 't> {
             {
                 Some(setting) => {
                     section.mentioned.push(setting.path);
+                    self.findings.record_option(value.span(), setting.path);
                     if let Some(found) = self.value(setting, value) {
                         section.entries.push(Entry {
                             setting,
@@ -375,11 +376,8 @@ impl<'f, 't> Reader<'f, 't> {
         } else {
             format!(" in `{path}`")
         };
-        self.findings.problem(
-            &key.span(),
-            format!("unknown key {}{place}", shown(key.get_ref())),
-            hint,
-        );
+        let message = format!("unknown key {}{place}", shown(key.get_ref()));
+        (self.findings).add(MistakeKind::UnknownKey, &key.span(), &message, Some(&hint));
     }
 
     fn absent(&mut self, setting: &'static Setting, path: &str, section: &mut Section) {

@@ -1,9 +1,11 @@
-//! `[[service.backend]]`: a server of a service.
+//! `[[service.backend]]`: a server of a service, or a group of them.
 
+use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chinthe_model::{BackendAddress, BackendId, BackendSettings, ProxyHeader};
+use chinthe_model::{BackendAddress, BackendId, BackendSettings, ProxyHeader, Registration};
 
 use super::endpoint::Endpoint;
 use super::health_check::{HealthCheck, HealthCheckKind};
@@ -16,12 +18,14 @@ pub struct Backend {
     pub id: BackendId,
     /// The name, unique within the service.
     pub name: String,
-    /// Host and port.
-    pub address: Endpoint,
+    /// Where its addresses come from.
+    pub address: AddressSource,
     /// Which addresses of a name are used.
     pub family: Family,
     /// The share of new connections, 0 to 256; 0 for none.
     pub weight: u16,
+    /// Whether each address has the `weight`, instead of a part of it.
+    pub weight_per_address: bool,
     /// Whether the backend is used only while no other backend is usable.
     pub backup: bool,
     /// Open connections from all nodes together; `None` for no limit.
@@ -30,6 +34,73 @@ pub struct Backend {
     pub proxy_header: Option<ProxyHeader>,
     /// The backend's health check. Most backends share that of their service.
     pub check: Arc<HealthCheck>,
+}
+
+/// Where the addresses of a backend come from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AddressSource {
+    /// `address`: an IP address, or a name in DNS.
+    Host(Endpoint),
+    /// `addresses`
+    List(Arc<[SocketAddr]>),
+    /// `register`
+    Registered(Arc<Registration>),
+}
+
+impl AddressSource {
+    /// The IP address in `address`. `None` for a backend that can have several.
+    pub fn known(&self) -> Option<SocketAddr> {
+        match self {
+            Self::Host(host) => host.known(),
+            Self::List(_) | Self::Registered(_) => None,
+        }
+    }
+
+    /// The IP addresses that the file has.
+    pub fn written(&self) -> &[SocketAddr] {
+        match self {
+            Self::Host(Endpoint::Address(address)) => std::slice::from_ref(address),
+            Self::List(addresses) => addresses,
+            Self::Host(_) | Self::Registered(_) => &[],
+        }
+    }
+
+    /// The name or the IP address in `address`, without the port.
+    pub fn host(&self) -> Option<String> {
+        match self {
+            Self::Host(host) => Some(host.host()),
+            Self::List(_) | Self::Registered(_) => None,
+        }
+    }
+
+    /// Whether DNS has the addresses.
+    pub fn is_name(&self) -> bool {
+        matches!(self, Self::Host(host) if host.known().is_none())
+    }
+}
+
+impl From<Endpoint> for AddressSource {
+    fn from(host: Endpoint) -> Self {
+        Self::Host(host)
+    }
+}
+
+/// A short text, also for a long list.
+impl fmt::Display for AddressSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fn first_of(list: &[impl fmt::Display]) -> String {
+            match list {
+                [] => String::new(),
+                [only] => only.to_string(),
+                [first, others @ ..] => format!("{first} and {} more", others.len()),
+            }
+        }
+        match self {
+            Self::Host(host) => host.fmt(f),
+            Self::List(addresses) => f.write_str(&first_of(addresses)),
+            Self::Registered(rules) => write!(f, "from {}", first_of(&rules.from)),
+        }
+    }
 }
 
 impl Backend {
@@ -45,10 +116,10 @@ impl Backend {
             id: self.id,
             name: self.name.clone(),
             address: match &self.address {
-                Endpoint::Address(address) => BackendAddress::Fixed(*address),
-                name @ (Endpoint::Name(..) | Endpoint::Service(_)) => {
-                    BackendAddress::Name(self.family.qualify(name))
-                }
+                AddressSource::Host(Endpoint::Address(address)) => BackendAddress::Fixed(*address),
+                AddressSource::Host(name) => BackendAddress::Name(self.family.qualify(name)),
+                AddressSource::List(addresses) => BackendAddress::List(Arc::clone(addresses)),
+                AddressSource::Registered(rules) => BackendAddress::Registered(Arc::clone(rules)),
             },
             check_interval: check
                 .interval
@@ -71,6 +142,7 @@ impl Backend {
                 || check.port.is_some()
                 || check.address.is_some(),
             weight: self.weight,
+            weight_per_address: self.weight_per_address,
             is_backup: self.backup,
             max_connections: self.max_connections,
             proxy_header: self.proxy_header,

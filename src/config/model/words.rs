@@ -36,6 +36,7 @@ macro_rules! words {
 words! {
     QuorumKind: "none" => None, "majority" => Majority;
     Access: "metrics" => Metrics, "read" => Read, "write" => Write;
+    Right: "read" => Read, "register" => Register, "backends" => Backends, "block" => Block, "nodes" => Nodes, "all" => All;
     Detail: "full" => Full, "holder" => Holder, "aggregate" => Aggregate;
     Placement: "address" => Address, "spread" => Spread;
     Active: "holder" => Holder, "all" => All;
@@ -190,6 +191,40 @@ pub enum Access {
     Read,
     /// Make changes.
     Write,
+}
+
+/// An entry of `admin.token.may`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Right {
+    /// `clients`, `connections`, and the addresses and outputs in status and events.
+    Read,
+    /// `add` and `remove`.
+    Register,
+    /// `drain`, `maint`, `ready` and `weight` of backends.
+    Backends,
+    /// `block` and `unblock`.
+    Block,
+    /// `drain`, `maint` and `ready` of nodes, and `move`.
+    Nodes,
+    /// Everything.
+    All,
+}
+
+impl Right {
+    /// All rights, in the order of the documentation.
+    pub const ALL: [Self; 6] = [
+        Self::Read,
+        Self::Register,
+        Self::Backends,
+        Self::Block,
+        Self::Nodes,
+        Self::All,
+    ];
+
+    /// The word in the file.
+    pub fn as_str(self) -> &'static str {
+        self.word()
+    }
 }
 
 /// `service.backend.family`: which addresses of a host name are used.

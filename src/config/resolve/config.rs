@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use super::admin::admin;
+use super::admin::{admin, check_services_of_tokens};
+use super::backends::check_number_of_addresses;
 use super::checks::check;
 use super::lookups::enabled_services;
 use super::server_names::{check_shared_addresses, lint_hidden_services, route_by_names};
@@ -66,6 +67,8 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     );
     unique_listeners(file, &admin, findings);
     within_limits(file, findings);
+    check_number_of_addresses(file, findings);
+    check_services_of_tokens(file, findings);
     let cluster = cluster(file.section(key::CLUSTER), &vips, findings);
     check_forwarding(file, &cluster, findings);
     share_ports(

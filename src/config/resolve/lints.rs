@@ -9,7 +9,9 @@ use toml_writer::ToTomlKey;
 use super::lookups::enabled_services;
 use crate::errors::{Findings, did_you_mean, shown};
 use crate::file::Section;
-use crate::model::{ADDRESS_OWNER, CheckKind, Config, Endpoint, Service, Track, Transport, Vip};
+use crate::model::{
+    ADDRESS_OWNER, AddressSource, CheckKind, Config, Service, Track, Transport, Vip,
+};
 use crate::options as key;
 
 /// Weights are only checked up to these numbers of tracked entries and nodes, because the check
@@ -73,7 +75,7 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
             .iter()
             .zip(section.sections(key::SERVICE_BACKEND))
         {
-            let Endpoint::Address(to) = backend.address else {
+            let Some(to) = backend.address.known() else {
                 continue;
             };
             let held = config
@@ -204,7 +206,9 @@ fn lint_repeated_backends(service: &Service, section: &Section, findings: &mut F
     let mut first_by_address = BTreeMap::new();
     let tables = section.sections(key::SERVICE_BACKEND);
     for (backend, table) in service.backends.iter().zip(tables) {
-        let address = &backend.address;
+        let AddressSource::Host(address) = &backend.address else {
+            continue;
+        };
         let first = *first_by_address
             .entry(address.to_string())
             .or_insert(backend);

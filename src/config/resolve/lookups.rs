@@ -1,5 +1,7 @@
 //! Lookups in the file that several tables need.
 
+use std::net::SocketAddr;
+
 use crate::file::{At, Section};
 use crate::model::VipAddress;
 use crate::options as key;
@@ -16,4 +18,14 @@ pub(super) fn positioned_addresses(vip: &Section) -> impl Iterator<Item = At<Vip
     vip.get_at(key::VIP_ADDRESS)
         .into_iter()
         .chain(vip.list_at(key::VIP_ADDRESSES))
+}
+
+/// The entries of a backend's `address` and `addresses`. A name has no value.
+pub(super) fn backend_addresses(backend: &Section) -> impl Iterator<Item = At<Option<SocketAddr>>> {
+    let single = backend.get_at(key::SERVICE_BACKEND_ADDRESS).into_iter();
+    let all = single.chain(backend.list_at(key::SERVICE_BACKEND_ADDRESSES));
+    all.map(|at| At {
+        value: at.value.known(),
+        span: at.span,
+    })
 }

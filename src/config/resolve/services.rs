@@ -6,13 +6,13 @@ use std::net::{IpAddr, SocketAddr};
 use chinthe_wire::service_id;
 
 use super::backends::backends;
-use super::lookups::{enabled_services, positioned_addresses};
+use super::lookups::{backend_addresses, enabled_services, positioned_addresses};
 use super::unique::Unique;
 use crate::errors::{Findings, shown};
 use crate::file::{At, Section};
 use crate::model::{
-    Admin, Backend, Cluster, Endpoint, Family, Forward, OpenConnections, Service, Timeouts,
-    Transport, includes,
+    Admin, Backend, Cluster, Family, Forward, OpenConnections, Service, Timeouts, Transport,
+    includes,
 };
 use crate::options::{self as key, Setting};
 
@@ -153,6 +153,10 @@ const PROXY_ONLY: &[(&Setting, &str)] = &[
     (key::SERVICE_TIMEOUT_QUEUE.setting, CLIENT_DECIDES),
     (key::SERVICE_BACKEND_MAX_CONNECTIONS.setting, NOT_COUNTED),
     (
+        key::SERVICE_BACKEND_REGISTER.setting,
+        "the kernel forwards only to addresses that the file names",
+    ),
+    (
         key::SERVICE_BACKEND_SEND_PROXY.setting,
         "the kernel adds nothing to the data",
     ),
@@ -162,22 +166,13 @@ const PROXY_ONLY: &[(&Setting, &str)] = &[
 /// names aren't known yet.
 fn has_backend(service: &Section, listener: SocketAddr) -> bool {
     let backends = service.sections(key::SERVICE_BACKEND);
-    let fits = |backend: &Section| match backend
-        .get_at(key::SERVICE_BACKEND_ADDRESS)
-        .map(|at| at.value)
-    {
-        Some(Endpoint::Address(address)) => address.is_ipv4() == listener.is_ipv4(),
-        _ => true,
+    let fits = |backend: &Section| {
+        let mut known = backend_addresses(backend)
+            .filter_map(|at| at.value)
+            .peekable();
+        known.peek().is_none() || known.any(|address| address.is_ipv4() == listener.is_ipv4())
     };
     backends.is_empty() || backends.iter().any(fits)
-}
-
-/// Whether the file shows that a backend runs on a node of the cluster.
-fn is_on_node(backend: &Section, cluster: &Cluster) -> bool {
-    let address = backend
-        .get_at(key::SERVICE_BACKEND_ADDRESS)
-        .and_then(|at| at.value.known());
-    address.is_some_and(|address| cluster.has_node_at(address.ip()))
 }
 
 /// Reports options that the kernel can't carry out, and addresses that it doesn't forward.
@@ -270,17 +265,13 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
             let message = "`forward = \"kernel\"` needs `balance = \"roundrobin\"`: the kernel knows no other";
             findings.problem(&service.span_of(key::SERVICE_BALANCE), message, REMOVE_ONE);
         }
-        for backend in backends
-            .iter()
-            .filter(|backend| is_on_node(backend, cluster))
+        let addresses = backends.iter().flat_map(backend_addresses);
+        for address in
+            addresses.filter(|at| at.value.is_some_and(|at| cluster.has_node_at(at.ip())))
         {
             let message = "`backend.address`: the backend is on a node, whose kernel can't have both its connections and their copies";
             let hint = "move it to another machine, or use `forward = \"proxy\"`";
-            findings.problem(
-                &backend.span_of(key::SERVICE_BACKEND_ADDRESS),
-                message,
-                hint,
-            );
+            findings.problem(&address.span, message, hint);
         }
         for listener in listeners(service).filter(|listener| !has_backend(service, listener.value))
         {

@@ -7,7 +7,8 @@ use super::unique::Unique;
 use crate::errors::Findings;
 use crate::file::Section;
 use crate::model::{
-    Cluster, Endpoint, Forward, MAX_SHARED_PORTS, Service, SharedPort, Transport, Vip, includes,
+    AddressSource, Cluster, Endpoint, Forward, MAX_SHARED_PORTS, Service, SharedPort, Transport,
+    Vip, includes,
 };
 use crate::options as key;
 
@@ -26,7 +27,7 @@ pub(super) fn share_ports<'s>(
     for service in services.iter() {
         for &listen in &service.listen {
             let mut backends = service.backends.iter();
-            if backends.any(|backend| runs_beside(&backend.address, listen, cluster, vips)) {
+            if backends.any(|backend| has_server_beside(&backend.address, listen, cluster, vips)) {
                 beside_backend.insert((service.transport, listen));
             }
         }
@@ -122,7 +123,7 @@ fn at_vips(service: &Service, listen: SocketAddr, vips: &[Vip]) -> Vec<SharedPor
             service
                 .backends
                 .iter()
-                .all(|backend| backend.address.known() != Some(*address))
+                .all(|backend| !backend.address.written().contains(address))
         })
         .map(|address| SharedPort {
             transport: service.transport,
@@ -131,7 +132,21 @@ fn at_vips(service: &Service, listen: SocketAddr, vips: &[Vip]) -> Vec<SharedPor
         .collect()
 }
 
-/// Whether the file shows that a backend runs on a node, with the port of `listen`.
+fn has_server_beside(
+    source: &AddressSource,
+    listen: SocketAddr,
+    cluster: &Cluster,
+    vips: &[Vip],
+) -> bool {
+    match source {
+        AddressSource::Host(host) => runs_beside(host, listen, cluster, vips),
+        AddressSource::List(addresses) => (addresses.iter())
+            .any(|one| runs_beside(&Endpoint::Address(*one), listen, cluster, vips)),
+        AddressSource::Registered(_) => false,
+    }
+}
+
+/// Whether the file shows that a server runs on a node, with the port of `listen`.
 fn runs_beside(backend: &Endpoint, listen: SocketAddr, cluster: &Cluster, vips: &[Vip]) -> bool {
     match backend {
         Endpoint::Address(address) => {

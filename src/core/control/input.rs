@@ -117,4 +117,6 @@ pub struct MemberGossip {
     /// The stamps of the operator overrides whose backend, VIP or node the member doesn't have: its
     /// [`Core::orphaned_overrides`](crate::Core::orphaned_overrides).
     pub orphaned_overrides: BTreeSet<OverrideStamp>,
+    /// The member's [`Core::dead_addresses`](crate::Core::dead_addresses).
+    pub dead_addresses: Option<BTreeSet<OverrideStamp>>,
 }

@@ -34,8 +34,9 @@ use crate::connection_probes::ConnectionProbes;
 use crate::limits::ConnectionLimits;
 use crate::local::{NodeInput, NodeObservation, NodeState};
 use crate::model::{
-    Advertisement, BackendShares, CommandRefusal, Message, OverrideCommand, OverrideStamp,
-    Overrides, Settings, StoredOverrides, TargetedOverride, Time, VipState,
+    Advertisement, BackendShares, CommandRefusal, MAX_CLUSTER_ADDRESSES, MAX_GROUP_ADDRESSES,
+    Message, OverrideCommand, OverrideStamp, OverrideTarget, OverrideValue, Overrides, Settings,
+    StoredOverrides, TargetedOverride, Time, VipState,
 };
 use crate::output::{Effects, Output};
 use crate::overrides::OverrideSchedule;
@@ -155,6 +156,7 @@ impl Core {
                 node.record_gossip(member, values.admin, values.absent_nodes, wall_clock, now);
                 self.overrides
                     .record_orphans_of(member, values.orphaned_overrides);
+                (self.overrides).record_dead_addresses_of(member, values.dead_addresses);
             }
             Input::Command { target, entry } => {
                 self.overrides.record_command(target, entry, node, effects);
@@ -233,6 +235,7 @@ impl Core {
             overrides.record_roster_change(node, vips, now);
         }
         let has_ended_override = overrides.end_orphans(&mut Surroundings::new(node, effects, now));
+        overrides.forget_dead_addresses(&mut Surroundings::new(node, effects, now));
         overrides.apply_if_due(vips, &mut Surroundings::new(node, effects, now));
         // Overrides change the backends, and those decide whether this node is ready.
         node.update_services(now, effects);
@@ -387,16 +390,52 @@ impl Core {
         wall_clock: u64,
     ) -> Result<Vec<TargetedOverride>, CommandRefusal> {
         let entries = command.plan(self.overrides(), self.settings(), now, wall_clock)?;
+        if command.values.contains(&OverrideValue::Registered(true)) {
+            self.check_room_for_address(&command.target)?;
+        }
         if command.takes_out() && !command.force {
-            let holder_of = |vip: &VipInstance| self.holders().of(vip.id(), now);
-            let holders: Vec<_> = self.vips.iter().filter_map(holder_of).collect();
-            for settings in &self.settings().services {
-                if let Some(service) = self.services().get(settings.id) {
-                    service.check_min_backends(settings.min_backends, &command.target, &holders)?;
+            self.check_min_backends(command, now)?;
+        }
+        Ok(entries)
+    }
+
+    /// Fails if a command would leave a service fewer usable servers than its `min_backends`.
+    pub fn check_min_backends(
+        &self,
+        command: &OverrideCommand,
+        now: Time,
+    ) -> Result<(), CommandRefusal> {
+        let holder_of = |vip: &VipInstance| self.holders().of(vip.id(), now);
+        let holders: Vec<_> = self.vips.iter().filter_map(holder_of).collect();
+        for settings in &self.settings().services {
+            if let Some(service) = self.services().get(settings.id) {
+                service.check_min_backends(settings.min_backends, command, &holders)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_room_for_address(&self, target: &OverrideTarget) -> Result<(), CommandRefusal> {
+        let (mut of_group, mut all) = (0, 0);
+        for service in self.services() {
+            for backend in service.backends() {
+                all += backend.endpoints().len();
+                if target.names_backend(service.name(), backend.name()) {
+                    if matches!(target, OverrideTarget::Address { address, .. } if backend.has_endpoint(Some(*address)))
+                    {
+                        return Ok(());
+                    }
+                    of_group = backend.endpoints().len();
                 }
             }
         }
-        Ok(entries)
+        if of_group >= MAX_GROUP_ADDRESSES {
+            Err(CommandRefusal::GroupIsFull)
+        } else if all >= MAX_CLUSTER_ADDRESSES {
+            Err(CommandRefusal::TooManyAddresses)
+        } else {
+            Ok(())
+        }
     }
 
     /// Which node holds each VIP.
@@ -507,6 +546,12 @@ impl Core {
     /// unknown to this node. An override ends when that is so on all running nodes.
     pub fn orphaned_overrides(&self) -> BTreeSet<OverrideStamp> {
         self.overrides.orphans()
+    }
+
+    /// The stamps of the registered addresses that have been down here for their `forget_after`. An
+    /// address is removed when that is so on all running nodes. `None` on a witness, which checks no backend.
+    pub fn dead_addresses(&self) -> Option<BTreeSet<OverrideStamp>> {
+        (!self.settings().witness).then(|| self.overrides.dead_addresses())
     }
 
     /// This node's share of each backend's cluster-wide `max_connections`.

@@ -3,6 +3,7 @@
 mod client_orders;
 mod commands;
 mod draining;
+mod groups;
 mod limits;
 mod notify;
 mod overrides;

@@ -258,11 +258,19 @@ impl NodeState {
     /// Applies the operators' overrides to this node and its backends.
     pub(crate) fn apply_overrides(&mut self, now: Time, effects: &mut Effects) {
         self.admin_state = self.overrides.node_state(&self.settings.name, now);
+        let is_starting = !self.is_ready();
+        (self.services).apply_registered_addresses(&self.overrides, is_starting, effects);
         self.services.apply_overrides(&self.overrides, now, effects);
         let backends = self.services.iter().flat_map(Service::backends);
         let drained = backends.filter(|backend| backend.admin_state() != AdminState::Ready);
         let sum = drained.fold(0, |sum, backend| sum ^ splitmix64(backend.id().0));
         effects.advertise_now |= std::mem::replace(&mut self.drained_backends, sum) != sum;
+    }
+
+    /// The nodes that should run, and have fallen silent. They are dead, or beyond a partition.
+    pub(crate) fn count_silent_nodes(&self) -> usize {
+        let expected = self.roster.nodes_expected_to_run();
+        expected.filter(|record| record.is_dead()).count()
     }
 
     /// Records what a member's gossip says about the cluster's nodes.

@@ -1,6 +1,7 @@
 //! The effect of the operators' overrides on this node: when they are applied, and when one ends.
 
 mod client_orders;
+mod dead_addresses;
 mod file_changes;
 mod orphans;
 mod restored;
@@ -12,11 +13,12 @@ use serde::{Deserialize, Serialize};
 pub use self::restored::RestoredOverrides;
 
 use self::client_orders::{ClosingTimes, client_orders};
+use self::dead_addresses::DeadAddresses;
 use self::orphans::{ARRIVAL_DELAY, KnownTargets, OrphanedOverrides};
 use crate::local::NodeState;
 use crate::model::{
-    ConfiguredBackend, MemberId, Override, OverrideHistory, OverrideStamp, OverrideTarget,
-    Overrides, StoredOverrides, Time,
+    ConfiguredBackend, MemberId, Override, OverrideHistory, OverrideKind, OverrideStamp,
+    OverrideTarget, Overrides, StoredOverrides, Time,
 };
 use crate::output::{Effects, Output};
 use crate::vip::{Surroundings, Vips};
@@ -34,6 +36,7 @@ pub(crate) struct OverrideSchedule {
     timers: BTreeSet<OverrideStamp>,
     closing: ClosingTimes,
     orphans: OrphanedOverrides,
+    dead: DeadAddresses,
     restored: RestoredOverrides,
     /// The time of the first override that an operator has set on this daemon.
     first_command: Option<u64>,
@@ -47,6 +50,7 @@ pub(crate) struct SavedOverrideSchedule {
     restored: RestoredOverrides,
     restored_orphans: BTreeSet<OverrideStamp>,
     closing: ClosingTimes,
+    dead_addresses: DeadAddresses,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     backends: Vec<ConfiguredBackend>,
 }
@@ -132,7 +136,7 @@ impl OverrideSchedule {
         node.overrides.configured = stored.backends;
         let in_force = node
             .overrides
-            .iter()
+            .rows()
             .filter(|(_, entry)| entry.is_in_force(now));
         self.orphans.restored = in_force.map(|(_, entry)| entry.stamp).collect();
         self.restored = RestoredOverrides::new(node, stored.stored_unix_ms, now);
@@ -150,6 +154,7 @@ impl OverrideSchedule {
             restored_orphans: self.orphans.restored.clone(),
             restored: self.restored,
             closing: self.closing.clone(),
+            dead_addresses: self.dead.clone(),
             backends: node.overrides.configured.clone(),
         }
     }
@@ -158,19 +163,29 @@ impl OverrideSchedule {
     pub(crate) fn restore(&mut self, saved: &SavedOverrideSchedule, node: &mut NodeState) {
         let stamps = node
             .overrides
-            .iter()
+            .rows()
             .map(|(_, entry)| entry.stamp)
             .collect();
         node.overrides.merge_history(&saved.history, &stamps);
         node.overrides.configured.clone_from(&saved.backends);
         self.restored = saved.restored;
         self.closing.clone_from(&saved.closing);
+        self.dead.clone_from(&saved.dead_addresses);
         self.orphans.restored.clone_from(&saved.restored_orphans);
     }
 
     /// Records the overrides whose targets `member` doesn't have.
     pub(crate) fn record_orphans_of(&mut self, member: MemberId, stamps: BTreeSet<OverrideStamp>) {
         self.orphans.reported.insert(member, stamps);
+    }
+
+    /// Records the addresses that `member` would forget.
+    pub(crate) fn record_dead_addresses_of(
+        &mut self,
+        member: MemberId,
+        stamps: Option<BTreeSet<OverrideStamp>>,
+    ) {
+        self.dead.reported.insert(member, stamps);
     }
 
     /// Records that the roster has changed, which has the nodes that an override can name.
@@ -199,6 +214,25 @@ impl OverrideSchedule {
         has_ended
     }
 
+    /// Removes each registered address that is dead for all running nodes, with its overrides.
+    pub(crate) fn forget_dead_addresses(&mut self, around: &mut Surroundings<'_>) {
+        if !self.dead.is_update_due(around.now) {
+            return;
+        }
+        let published = self.dead.stamps();
+        for target in self.dead.update(around.node, around.now) {
+            let table = &around.node.overrides;
+            let rows = table.entries_of(&target, OverrideKind::Registered);
+            let rows = rows.chain(table.ending_with(&target, around.now));
+            let ends: Vec<_> = rows.map(|(_, entry)| entry.to_tombstone()).collect();
+            for end in ends {
+                self.record(target.clone(), end, around.node, around.effects);
+            }
+            around.effects.push(Output::AddressForgotten { target });
+        }
+        around.effects.revision += u64::from(published != self.dead.stamps());
+    }
+
     /// Applies the overrides, if one of them is new or has expired.
     pub(crate) fn apply_if_due(&mut self, vips: &mut Vips, around: &mut Surroundings<'_>) {
         let now = around.now;
@@ -215,7 +249,6 @@ impl OverrideSchedule {
                 .effects
                 .push(Output::OverridesChanged { command: None });
         }
-        self.orphans.refresh(node, vips, now + ARRIVAL_DELAY);
         self.closing.update(&node.overrides, now);
         let deadlines = [node.overrides.deadline(now), self.closing.deadline(now)];
         self.apply_at = deadlines.into_iter().flatten().min();
@@ -223,6 +256,8 @@ impl OverrideSchedule {
         node.services.set_client_orders(orders, around.effects);
         around.effects.wake_all_vips();
         node.apply_overrides(now, around.effects);
+        // The backends have their addresses by now.
+        self.orphans.refresh(node, vips, now + ARRIVAL_DELAY);
         vips.apply_moves(&node.context(now));
     }
 
@@ -261,7 +296,11 @@ impl OverrideSchedule {
     }
 
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.apply_at
+        self.apply_at.into_iter().chain(self.dead.deadline()).min()
+    }
+
+    pub(crate) fn dead_addresses(&self) -> BTreeSet<OverrideStamp> {
+        self.dead.stamps()
     }
 
     /// The overrides in force whose target this node doesn't have.
@@ -275,7 +314,7 @@ impl OverrideSchedule {
             .overrides
             .iter()
             .filter(|(_, entry)| !entry.is_tombstone());
-        let unknown = in_force.filter(|(target, _)| !known.contains(target));
+        let unknown = in_force.filter(|(target, entry)| !known.contains(target, entry));
         OverrideObservation {
             all: node.overrides.clone(),
             restored: self.restored,

@@ -17,7 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::local::NodeState;
-use crate::model::{MemberId, Override, OverrideKind, OverrideStamp, OverrideTarget, Time};
+use crate::model::{
+    BackendAddress, MemberId, Override, OverrideKind, OverrideStamp, OverrideTarget, Time,
+};
+use crate::services::Backend;
 use crate::vip::VipInstance;
 use chinthe_election::members::NodeRecord;
 
@@ -25,7 +28,8 @@ use chinthe_election::members::NodeRecord;
 /// this node has removed the target. An override can arrive before the advertisements of the nodes
 /// that have its target.
 pub(super) const ARRIVAL_DELAY: Duration = Duration::from_secs(3);
-/// The drain or maintenance of a removed backend is kept for this time, because the removal may be undone.
+/// The drain, the maintenance and the registered addresses of a removed backend are kept for this time,
+/// because the removal may be undone.
 const UNDO_TIME: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Clone, Default)]
@@ -66,8 +70,8 @@ impl OrphanedOverrides {
         let mut before = std::mem::take(&mut self.own);
         let known = KnownTargets::new(node, vips);
         let were_known = std::mem::take(&mut self.of_known_nodes);
-        for (target, entry) in node.overrides.iter() {
-            let is_known = known.contains(target);
+        for (target, entry) in node.overrides.rows() {
+            let is_known = known.contains(target, entry);
             if matches!(target, OverrideTarget::Node { .. })
                 && (is_known || were_known.contains(&entry.stamp))
             {
@@ -76,10 +80,13 @@ impl OrphanedOverrides {
             if entry.is_tombstone() || is_known {
                 continue;
             }
-            let is_drain = target.is_backend()
-                && entry.value.kind() == OverrideKind::State
+            let may_return = target.is_backend()
+                && matches!(
+                    entry.value.kind(),
+                    OverrideKind::State | OverrideKind::Registered
+                )
                 && entry.is_in_force(earliest_end);
-            let earliest_end = earliest_end + UNDO_TIME * u32::from(is_drain);
+            let earliest_end = earliest_end + UNDO_TIME * u32::from(may_return);
             let orphan = before.remove(&entry.stamp).unwrap_or_else(|| Orphan {
                 target: target.clone(),
                 entry: entry.clone(),
@@ -137,11 +144,7 @@ impl OrphanedOverrides {
 
 fn is_on_larger_side_of_partition(node: &NodeState, now: Time) -> bool {
     let running = 1 + node.members.alive_or_suspect(now).count();
-    let silent = node
-        .roster
-        .nodes_expected_to_run()
-        .filter(|record| record.is_dead());
-    running > silent.count()
+    running > node.count_silent_nodes()
 }
 
 /// What an override can name on this node: the backends and VIPs in its configuration, and the nodes
@@ -152,6 +155,8 @@ pub(super) struct KnownTargets<'a> {
     /// The name of each backend that an override names, with that of its service. Built at the first
     /// question about a backend.
     backends: OnceCell<BTreeSet<(&'a str, &'a str)>>,
+    /// The backends with `addresses` or `register`, by the names of service and backend.
+    groups: OnceCell<BTreeMap<(&'a str, &'a str), &'a Backend>>,
 }
 
 impl<'a> KnownTargets<'a> {
@@ -160,11 +165,57 @@ impl<'a> KnownTargets<'a> {
             node,
             vips,
             backends: OnceCell::new(),
+            groups: OnceCell::new(),
         }
     }
 
-    /// `target` has to be one of the node's overrides.
-    pub(super) fn contains(&self, target: &OverrideTarget) -> bool {
+    /// Whether the node has the target of one of its rows.
+    pub(super) fn contains(&self, target: &OverrideTarget, entry: &Override) -> bool {
+        let OverrideTarget::Address {
+            service,
+            backend,
+            address,
+        } = target
+        else {
+            return self.has_target(target);
+        };
+        // An end has no effect, and makes way for later ones by itself.
+        if entry.value.is_default() {
+            return true;
+        }
+        let group = self.groups().get(&(&**service, &**backend));
+        let is_present = group.map(|group| group.has_endpoint(Some(*address)));
+        if entry.value.kind() != OverrideKind::Registered {
+            return is_present.unwrap_or_else(|| self.has_target(target));
+        }
+        match group.map(|group| &group.settings().address) {
+            Some(BackendAddress::Registered(rules)) => rules.admits(*address),
+            // A witness has no services, and a disabled one keeps its servers.
+            _ => {
+                let settings = &self.node.settings;
+                let mut disabled = settings.disabled_backends.iter();
+                settings.witness || disabled.any(|(of, name)| (of, name) == (service, backend))
+            }
+        }
+    }
+
+    fn groups(&self) -> &BTreeMap<(&'a str, &'a str), &'a Backend> {
+        self.groups.get_or_init(|| {
+            let mut groups = BTreeMap::new();
+            for service in &self.node.services {
+                for backend in service.backends() {
+                    if let BackendAddress::List(_) | BackendAddress::Registered(_) =
+                        backend.settings().address
+                    {
+                        groups.insert((service.name(), backend.name()), backend);
+                    }
+                }
+            }
+            groups
+        })
+    }
+
+    fn has_target(&self, target: &OverrideTarget) -> bool {
         let NodeState {
             settings, roster, ..
         } = self.node;

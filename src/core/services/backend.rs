@@ -1,7 +1,7 @@
 //! The state of one backend on this node. It follows from the backend's endpoints: the backend is
 //! up if one of them is.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::MemberVerdicts;
 use super::endpoint::{CheckRun, Endpoint};
 use crate::model::{
     AddressOverrides, AdminState, AgentAdvice, BackendAddress, BackendId, BackendSettings,
-    CheckFailure, MemberId, ResolvedAddress, Time, Verdict, VerdictChange,
+    CheckFailure, MAX_GROUP_ADDRESSES, MemberId, ResolvedAddress, Time, Verdict, VerdictChange,
 };
 
 /// The state of one backend on this node.
@@ -19,8 +19,8 @@ use crate::model::{
 #[serde(default)]
 pub struct Backend {
     settings: BackendSettings,
-    /// The backend's addresses that are in use. Never empty: a name without an address has one
-    /// endpoint without an address.
+    /// The backend's addresses that are in use. A name without an address has one endpoint
+    /// without an address. Only a backend with `register` can have none.
     endpoints: Vec<Endpoint>,
     /// The addresses that the latest DNS lookup has found, until their health checks have a
     /// verdict. Meanwhile clients still use `endpoints`. Empty at all other times.
@@ -42,12 +42,12 @@ pub struct Backend {
     weight: Option<u16>,
     /// What operators have set for single addresses, also for those that the name lacks now.
     address_overrides: AddressOverrides,
-    /// The addresses that have left the name, the latest one last. They can still have connections.
+    /// The addresses that have left the backend, the latest one last. They can still have connections.
     former_addresses: Vec<SocketAddr>,
 }
 
 /// How many former addresses a backend remembers: as many as it can lose at once.
-const FORMER_ADDRESSES: usize = 64;
+const FORMER_ADDRESSES: usize = MAX_GROUP_ADDRESSES;
 
 /// The effect of an operator override on a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,8 +65,17 @@ pub(super) enum AdminChange {
 impl Backend {
     /// Creates a backend that has had no health check yet, so its verdict is `Unknown`.
     pub(super) fn new(settings: &BackendSettings) -> Self {
+        let new = Endpoint::new(settings);
+        let endpoints = match &settings.address {
+            BackendAddress::Fixed(_) | BackendAddress::Name(_) => vec![new],
+            BackendAddress::List(list) => list
+                .iter()
+                .map(|at| new.clone().with_address(*at))
+                .collect(),
+            BackendAddress::Registered(_) => Vec::new(),
+        };
         Self {
-            endpoints: vec![Endpoint::new(settings)],
+            endpoints,
             settings: settings.clone(),
             ..Self::default()
         }
@@ -74,10 +83,15 @@ impl Backend {
 
     /// Applies new settings. The backend keeps its health unless its address changes. At a new
     /// address a backend that was up is unchecked, and one that was down needs `rise` successes.
+    /// In a group, each address that stays keeps its health.
     pub(super) fn reload(&mut self, settings: &BackendSettings, me: MemberId) {
         let has_moved = self.settings.address != settings.address;
         self.settings = settings.clone();
-        if has_moved {
+        if let BackendAddress::List(addresses) = &settings.address {
+            if has_moved {
+                self.set_group(addresses, false, me);
+            }
+        } else if has_moved && !self.is_registered() {
             let sweep_complete = self.is_checked_in_current_sweep();
             let mut endpoint = Endpoint::new(settings);
             if self.verdict() == Verdict::Down {
@@ -100,6 +114,49 @@ impl Backend {
         // differ until they have reloaded, too, so drop their verdicts.
         self.views = MemberVerdicts::default();
         self.views.set_verdict(me, self.verdict());
+    }
+
+    /// Replaces the endpoints by addresses from the file or from commands. Known ones keep their state,
+    /// and a new one gets clients after its first successful check. A node that `is_starting` waits for
+    /// that check. Returns the verdicts before and after if the backend's use changes.
+    pub(super) fn set_group(
+        &mut self,
+        addresses: &[SocketAddr],
+        is_starting: bool,
+        me: MemberId,
+    ) -> Option<VerdictChange> {
+        let known: BTreeMap<_, _> = (self.endpoints.iter())
+            .filter_map(|one| Some((one.address()?, one)))
+            .collect();
+        let mut kept = addresses.iter().filter_map(|address| known.get(address));
+        let mut new = Endpoint::new(&self.settings);
+        if !is_starting {
+            new.checked_in_sweep = self.is_checked_in_current_sweep();
+            // If all healthy addresses are replaced at once, the clients wait for the first checks.
+            if self.verdict() == Verdict::Down || kept.any(|old| old.verdict() == Verdict::Up) {
+                new.mark_down_until_first_check(self.settings.rise);
+            }
+        }
+        let endpoints = addresses.iter().map(|address| {
+            let endpoint = known.get(address).copied().unwrap_or(&new);
+            let mut endpoint = endpoint.clone().with_address(*address);
+            (endpoint.admin, endpoint.weight) = self.override_of(*address);
+            endpoint
+        });
+        let endpoints = endpoints.collect();
+        self.apply_change(me, |backend| {
+            backend.next_endpoints.clear();
+            backend.replace_endpoints(endpoints);
+        })
+    }
+
+    fn replace_endpoints(&mut self, endpoints: Vec<Endpoint>) {
+        let present: BTreeSet<_> = endpoints.iter().filter_map(Endpoint::address).collect();
+        let before = std::mem::replace(&mut self.endpoints, endpoints);
+        let former = &mut self.former_addresses;
+        former.extend(before.iter().filter_map(Endpoint::address));
+        former.retain(|address| !present.contains(address));
+        former.drain(..former.len().saturating_sub(FORMER_ADDRESSES));
     }
 
     /// Replaces the endpoints by the addresses that the lookup of `name` has found. Known addresses
@@ -130,18 +187,16 @@ impl Backend {
         {
             new.require_slow_start();
         }
-        let stays = |old: &&Endpoint| {
-            addresses
-                .iter()
-                .any(|resolved| old.address() == Some(resolved.address))
-        };
+        let found: BTreeSet<_> = addresses.iter().map(|one| Some(one.address)).collect();
+        let stays = |old: &&Endpoint| found.contains(&old.address());
         let (kept, replaced): (Vec<_>, Vec<_>) = self.endpoints.iter().partition(stays);
         if self.verdict() == Verdict::Down || kept.iter().any(|old| old.verdict() == Verdict::Up) {
             new.mark_down_until_rise_checks_pass(replaced);
         }
-        let known = || self.endpoints.iter().chain(&self.next_endpoints);
+        let known = self.next_endpoints.iter().chain(&self.endpoints);
+        let known: BTreeMap<_, _> = known.map(|one| (one.address(), one)).collect();
         let endpoints = addresses.iter().map(|resolved| {
-            let known = known().find(|endpoint| endpoint.address() == Some(resolved.address));
+            let known = known.get(&Some(resolved.address)).copied();
             let mut endpoint = known
                 .unwrap_or(&new)
                 .clone()
@@ -189,12 +244,9 @@ impl Backend {
     /// Whether the result of this health check would change nothing, so that
     /// [`record_check`](Self::record_check) can be skipped.
     pub(super) fn is_unchanged_by(&self, run: &CheckRun<'_>) -> bool {
-        let mut checked = self
-            .endpoints
-            .iter()
-            .filter(|endpoint| endpoint.address() == run.address);
+        let checked = self.endpoint(run.address);
         self.next_endpoints.is_empty()
-            && checked.all(|endpoint| endpoint.is_unchanged_by(run, &self.settings))
+            && checked.is_none_or(|endpoint| endpoint.is_unchanged_by(run, &self.settings))
     }
 
     /// Records the result of the agent check of one of the backend's addresses. Returns the
@@ -252,15 +304,8 @@ impl Backend {
         let is_decided = combined_verdict(&self.next_endpoints) != Verdict::Unknown
             || before.0 == Verdict::Unknown;
         if !self.next_endpoints.is_empty() && is_decided {
-            let before = std::mem::replace(
-                &mut self.endpoints,
-                std::mem::take(&mut self.next_endpoints),
-            );
-            let mut former = std::mem::take(&mut self.former_addresses);
-            former.extend(before.iter().filter_map(Endpoint::address));
-            former.retain(|address| self.endpoint(Some(*address)).is_none());
-            former.drain(..former.len().saturating_sub(FORMER_ADDRESSES));
-            self.former_addresses = former;
+            let next = std::mem::take(&mut self.next_endpoints);
+            self.replace_endpoints(next);
         }
         let after = (self.verdict(), uses(self));
         self.views.set_verdict(me, after.0);
@@ -352,6 +397,19 @@ impl Backend {
         self.endpoints.iter().any(|one| one.has_passed_since(time))
     }
 
+    /// Whether an address is up, and has passed its latest health check.
+    pub(crate) fn has_passing_address(&self) -> bool {
+        (self.endpoints.iter()).any(|one| one.verdict() == Verdict::Up && !one.last_check_failed)
+    }
+
+    /// For how long all checks of an address that is down have failed. `None` for any other address, and
+    /// for one in maintenance, whose server an operator may have stopped.
+    pub(crate) fn time_of_failures(&self, address: SocketAddr) -> Option<Duration> {
+        let endpoint = self.endpoint(Some(address))?;
+        let is_down = endpoint.fails_checks() && endpoint.admin != AdminState::Maint;
+        endpoint.time_of_failures().filter(|_| is_down)
+    }
+
     /// What operators have set: the state, the weight, and both for single addresses.
     pub(super) fn overrides(&self) -> (AdminState, Option<u16>, &AddressOverrides) {
         (self.admin, self.weight, &self.address_overrides)
@@ -399,7 +457,7 @@ impl Backend {
         })
     }
 
-    /// Like [`apply_override`](Self::apply_override), for the single addresses of a name. Their health
+    /// Like [`apply_override`](Self::apply_override), for single addresses. Their health
     /// checks continue during a maintenance.
     pub(super) fn apply_address_overrides(
         &mut self,
@@ -440,16 +498,18 @@ impl Backend {
             .unwrap_or_default()
     }
 
-    /// The addresses that the name lacks now, but that it has had lately or that have an override.
+    /// The addresses that the backend lacks now, but that it has had lately or that have an override.
     pub fn absent_addresses(&self) -> BTreeSet<SocketAddr> {
         let known = self
             .former_addresses
             .iter()
             .chain(self.address_overrides.keys())
             .copied();
-        known
-            .filter(|address| self.endpoint(Some(*address)).is_none())
-            .collect()
+        let mut absent: BTreeSet<_> = known.collect();
+        for address in self.endpoints.iter().filter_map(Endpoint::address) {
+            absent.remove(&address);
+        }
+        absent
     }
 
     /// Advances the slow start of the backend's endpoints. Returns whether the share of one has
@@ -538,29 +598,50 @@ impl Backend {
         &self.settings.name
     }
 
-    /// The backend's present addresses, each with its health. There is at least one: an unresolved
-    /// DNS name has an endpoint without an address.
+    /// The backend's present addresses, each with its health. An unresolved DNS name has an endpoint
+    /// without an address.
     pub fn endpoints(&self) -> &[Endpoint] {
         &self.endpoints
     }
 
     /// The endpoint in use at this address.
     pub(super) fn endpoint(&self, address: Option<SocketAddr>) -> Option<&Endpoint> {
-        self.endpoints.iter().find(|one| one.address() == address)
+        // Most large groups are sorted.
+        let found = self
+            .endpoints
+            .binary_search_by_key(&address, Endpoint::address);
+        let found = found.ok().map(|at| &self.endpoints[at]);
+        found.or_else(|| self.endpoints.iter().find(|one| one.address() == address))
+    }
+
+    /// Whether the backend can have several addresses, which commands can name one by one.
+    pub fn is_group(&self) -> bool {
+        !matches!(self.settings.address, BackendAddress::Fixed(_))
+    }
+
+    /// Whether commands add and remove the backend's addresses.
+    pub fn is_registered(&self) -> bool {
+        matches!(self.settings.address, BackendAddress::Registered(_))
+    }
+
+    /// Whether the backend has had no address since this node's start.
+    pub fn awaits_first_address(&self) -> bool {
+        self.endpoints.is_empty() && self.former_addresses.is_empty()
     }
 
     /// Whether the backend is configured by a DNS name instead of an address.
-    pub fn has_dns_name(&self) -> bool {
+    fn has_dns_name(&self) -> bool {
         matches!(self.settings.address, BackendAddress::Name(_))
     }
 
     /// Whether the backend still has this address, so that a health check's result for it counts.
     /// `None` stands for a name without an address.
     pub fn has_endpoint(&self, address: Option<SocketAddr>) -> bool {
-        self.endpoints
-            .iter()
-            .chain(&self.next_endpoints)
-            .any(|endpoint| endpoint.address() == address)
+        self.endpoint(address).is_some()
+            || self
+                .next_endpoints
+                .iter()
+                .any(|one| one.address() == address)
     }
 
     /// Whether the backend counts as up, down or unknown by this node's health checks and agent
@@ -587,9 +668,9 @@ impl Backend {
         self.endpoints.iter().any(Endpoint::is_up_and_not_ejected)
     }
 
-    /// Whether each of the backend's addresses is down, or ejected by a client's failed connection.
+    /// Whether the backend has addresses, and each is down or ejected by a client's failed connection.
     pub(super) fn is_down_or_ejected(&self) -> bool {
-        self.endpoints.iter().all(Endpoint::is_down_or_ejected)
+        !self.endpoints.is_empty() && self.endpoints.iter().all(Endpoint::is_down_or_ejected)
     }
 
     /// Whether the backend is healthy and not drained. It still gets no clients with a weight of 0,
@@ -611,21 +692,37 @@ impl Backend {
 
     /// The addresses that share new connections, each with its fraction of the backend's weight.
     /// The fractions add up to less than 1 during a slow start, or if an agent asks for fewer
-    /// connections.
+    /// connections. With `weight_per_address`, each is about 1.
     pub fn weighted_addresses(&self) -> Vec<(SocketAddr, f64)> {
-        let endpoints = || {
-            self.endpoints
-                .iter()
-                .filter(|endpoint| self.is_endpoint_in_best_priority_group(endpoint))
-        };
-        let sum: f64 = endpoints()
-            .map(|endpoint| f64::from(endpoint.share()))
-            .sum();
-        let part =
-            |endpoint: &Endpoint| f64::from(endpoint.share()) / sum * endpoint.share_factor();
+        let is_preferred = self.test_of_preference();
+        let endpoints = || self.endpoints.iter().filter(|one| is_preferred(one));
+        let fraction = self.divide_weight(endpoints());
         endpoints()
-            .filter_map(|endpoint| Some((endpoint.address()?, part(endpoint))))
+            .filter_map(|endpoint| Some((endpoint.address()?, fraction(endpoint))))
             .collect()
+    }
+
+    /// Returns the function that gives each endpoint of `group` its fraction of the backend's weight.
+    pub(super) fn divide_weight<'a>(
+        &self,
+        group: impl Iterator<Item = &'a Endpoint>,
+    ) -> impl Fn(&Endpoint) -> f64 {
+        let is_per_address = self.settings.weight_per_address;
+        let own_weight = move |endpoint: &Endpoint| endpoint.weight.filter(|_| is_per_address);
+        let (count, shares) = group
+            .filter(|one| own_weight(one).is_none())
+            .fold((0.0, 0.0), |(count, shares): (f64, f64), one| {
+                (count + 1.0, shares + f64::from(one.share()))
+            });
+        let whole = if is_per_address { count } else { 1.0 };
+        let weight = f64::from(self.weight().max(1));
+        move |endpoint| {
+            let fraction = match own_weight(endpoint) {
+                Some(own) => f64::from(own) / weight,
+                None => whole * f64::from(endpoint.share()) / shares,
+            };
+            fraction * endpoint.share_factor()
+        }
     }
 
     /// The backend's addresses that get new connections only if no other backend of the service can
@@ -636,11 +733,12 @@ impl Backend {
         let is_up = |endpoint: &&Endpoint| {
             is_ready && endpoint.verdict() == Verdict::Up && endpoint.may_get_clients()
         };
+        let is_preferred = self.test_of_preference();
         let mut endpoints: Vec<&Endpoint> = self
             .endpoints
             .iter()
             .filter(is_up)
-            .filter(|endpoint| !self.is_endpoint_in_best_priority_group(endpoint))
+            .filter(|endpoint| !is_preferred(endpoint))
             .collect();
         endpoints
             .sort_by_key(|endpoint| (endpoint.has_failed_or_overdue_connect(), endpoint.priority));
@@ -650,15 +748,24 @@ impl Backend {
             .collect()
     }
 
-    fn is_endpoint_in_best_priority_group(&self, endpoint: &Endpoint) -> bool {
+    /// Returns the test whether an endpoint is usable, answers in time, and has the best priority of those.
+    fn test_of_preference(&self) -> impl Fn(&Endpoint) -> bool {
         let is_prompt = |endpoint: &Endpoint| endpoint.is_usable() && !endpoint.is_overdue;
         let used = self.endpoints.iter().filter(|endpoint| is_prompt(endpoint));
         let best = used.map(|endpoint| endpoint.priority).min();
-        self.is_usable() && is_prompt(endpoint) && Some(endpoint.priority) == best
+        let best = best.filter(|_| self.admin == AdminState::Ready);
+        move |endpoint| is_prompt(endpoint) && Some(endpoint.priority) == best
     }
 
     /// The state that operators have set for the backend, or for all of its addresses.
     pub fn admin_state(&self) -> AdminState {
+        if self
+            .endpoints
+            .iter()
+            .any(|one| one.admin == AdminState::Ready)
+        {
+            return self.admin;
+        }
         let of_addresses = self.endpoints.iter().map(|endpoint| endpoint.admin).min();
         self.admin.max(of_addresses.unwrap_or_default())
     }
@@ -685,6 +792,9 @@ impl Backend {
 
     /// Why the backend is down. `None` if it isn't.
     pub fn failure(&self) -> Option<&CheckFailure> {
+        if self.endpoints.is_empty() {
+            return Some(&CheckFailure::NoAddress);
+        }
         let first = self.endpoints.iter().find_map(Endpoint::failure);
         if self.verdict() == Verdict::Down {
             first
@@ -695,11 +805,15 @@ impl Backend {
 
     /// The addresses that are down while the backend is up, each with the reason.
     ///
-    /// A new address that only awaits `rise` has not failed. An address family counts only once one
+    /// A new address that only awaits `rise` has not failed. For a name, a family counts only once one
     /// of its addresses has been up: many names have IPv6 addresses on which the servers don't
     /// listen, or to which the node has no route.
     pub fn failed_addresses(&self) -> impl Iterator<Item = (SocketAddr, &CheckFailure)> {
         let is_up = self.verdict() == Verdict::Up;
+        let proven = self.endpoints.iter().filter(|other| other.has_been_up());
+        let families: BTreeSet<_> = proven
+            .filter_map(|one| Some(one.address()?.is_ipv4()))
+            .collect();
         self.endpoints.iter().filter_map(move |endpoint| {
             // An operator may stop the server of a drained address.
             if !is_up || endpoint.admin != AdminState::Ready {
@@ -707,11 +821,10 @@ impl Backend {
             }
             let failure = endpoint.failure()?;
             let address = endpoint.address()?;
-            let proven = self.endpoints.iter().filter(|other| other.has_been_up());
-            let is_family_used = proven
-                .filter_map(Endpoint::address)
-                .any(|other| other.is_ipv4() == address.is_ipv4());
-            is_family_used.then_some((address, failure))
+            let counts = families.contains(&address.is_ipv4())
+                || !self.has_dns_name()
+                || *failure == CheckFailure::Loop;
+            counts.then_some((address, failure))
         })
     }
 
@@ -911,11 +1024,15 @@ mod tests {
     #[test]
     fn a_backend_remembers_only_the_latest_of_its_former_addresses() {
         let mut backend = backend(&[(0, 0, 1)]);
-        for host in 1..=100 {
-            backend.look_up(&[(host, 0, 1)]);
-            backend.check_host(host, true);
+        let at = |port: usize| SocketAddr::new(address(1).ip(), port as u16);
+        let last = FORMER_ADDRESSES + 36;
+        for port in 1..=last {
+            let mut found = resolved(&[(1, 0, 1)]);
+            found[0].address = at(port);
+            backend.apply_resolved_addresses(NAME, &found, ME);
+            backend.record_check(&CheckRun::regular(Some(at(port)), true, Time::ZERO), ME);
         }
-        assert_eq!(backend.absent_addresses(), (36..100).map(address).collect());
+        assert_eq!(backend.absent_addresses(), (36..last).map(at).collect());
     }
 
     #[test]

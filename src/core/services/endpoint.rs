@@ -148,11 +148,13 @@ impl Default for Endpoint {
 }
 
 impl Endpoint {
-    /// The only endpoint of a new backend. It has no address yet if the backend has a DNS name.
+    /// An unchecked endpoint. It has an address only if the backend has a single fixed one.
     pub(super) fn new(settings: &BackendSettings) -> Self {
         let address = match settings.address {
             BackendAddress::Fixed(address) => Some(address),
-            BackendAddress::Name(_) => None,
+            BackendAddress::Name(_) | BackendAddress::List(_) | BackendAddress::Registered(_) => {
+                None
+            }
         };
         Self {
             address,
@@ -178,6 +180,16 @@ impl Endpoint {
         }
     }
 
+    /// Returns this endpoint with an address from the file or from a command.
+    pub(super) fn with_address(self, address: SocketAddr) -> Self {
+        Self {
+            address: Some(address),
+            priority: 0,
+            share: 1,
+            ..self
+        }
+    }
+
     /// Records the result of a health check.
     ///
     /// Only regular checks mark an endpoint as down. An extra check follows each failed client, so it
@@ -185,7 +197,9 @@ impl Endpoint {
     /// connections and switch to a backup, although `interval` and `fall` are set to ignore it.
     pub(super) fn record_check(&mut self, run: &CheckRun<'_>, slow_start: Duration) {
         let success = run.failure.is_none();
-        let counts = success || !run.is_extra || self.health.verdict() != Verdict::Up;
+        // One client at the proxy's own port would use up all connections, so `fall` doesn't apply.
+        let is_loop = run.failure == Some(&CheckFailure::Loop);
+        let counts = success || is_loop || !run.is_extra || self.health.verdict() != Verdict::Up;
         self.record_failure_reason(run.failure);
         self.was_up = self.has_been_up();
         self.checked_in_sweep = true;
@@ -215,7 +229,9 @@ impl Endpoint {
             self.ejected = false;
             self.is_overdue = false;
         }
-        if !self.health.record_result(success) {
+        if is_loop {
+            self.health.set_down(0);
+        } else if !self.health.record_result(success) {
             return;
         }
         let is_up = self.verdict() == Verdict::Up;
@@ -366,6 +382,13 @@ impl Endpoint {
         self.require_slow_start();
     }
 
+    /// Marks the endpoint as down until its first health check, if that passes. Unlike an unchecked one,
+    /// it makes no client wait.
+    pub(super) fn mark_down_until_first_check(&mut self, rise: u32) {
+        self.health.set_down(rise.saturating_sub(1));
+        self.require_slow_start();
+    }
+
     pub(super) fn require_slow_start(&mut self) {
         self.is_cold = true;
     }
@@ -389,7 +412,12 @@ impl Endpoint {
 
     /// The address's weight among those of its backend.
     pub(super) fn share(&self) -> u16 {
-        self.weight.unwrap_or(self.share)
+        self.share_with(self.weight)
+    }
+
+    /// The same if operators set this `weight` for the address.
+    pub(super) fn share_with(&self, weight: Option<u16>) -> u16 {
+        weight.unwrap_or(self.share)
     }
 
     /// Whether the endpoint's agent allows new connections. Without an agent they are allowed.
@@ -458,8 +486,13 @@ impl Endpoint {
     /// Whether the present series of failed health checks spans at least `time`, from its first
     /// check to its last. False if the latest check has passed.
     pub(super) fn has_failed_for(&self, time: Duration) -> bool {
-        let is_long = |since| self.last_failure_at >= since + time;
-        self.last_check_failed && self.equal_since.is_some_and(is_long)
+        self.time_of_failures().is_some_and(|span| span >= time)
+    }
+
+    /// The time from the first to the last of the present series of failed health checks.
+    pub(super) fn time_of_failures(&self) -> Option<Duration> {
+        let since = self.equal_since.filter(|_| self.last_check_failed)?;
+        Some(self.last_failure_at.since(since))
     }
 
     /// Whether a health check had passed by `time`, and none has failed since.

@@ -2,26 +2,30 @@
 //! a backend.
 
 use super::{Backend, Endpoint, Service};
-use crate::model::{AdminState, CommandRefusal, MemberId, OverrideTarget, Verdict};
+use crate::model::{
+    AdminState, CommandRefusal, MemberId, OverrideCommand, OverrideTarget, OverrideValue, Verdict,
+};
 
 impl Service {
-    /// Refuses to take `target` out if it has a usable server, and fewer than `configured` would be left.
-    /// `holders` are the nodes that hold a VIP.
+    /// Refuses a `command` that takes a usable server out, and leaves fewer than `configured`. `holders`
+    /// are the nodes that hold a VIP.
     pub(crate) fn check_min_backends(
         &self,
         configured: Option<usize>,
-        target: &OverrideTarget,
+        command: &OverrideCommand,
         holders: &[MemberId],
     ) -> Result<(), CommandRefusal> {
         let (mut servers, mut left, mut unchecked, mut takes_usable) = (0, 0, 0, false);
         for backend in self.backends() {
-            let is_named = target.names_backend(self.name(), backend.name());
+            let mut changes: Vec<_> = command.changes().collect();
+            changes.retain(|(target, _)| target.names_backend(self.name(), backend.name()));
+            servers += backend.endpoints().len().max(1);
             for endpoint in backend.endpoints() {
-                let is_other_address = matches!(target, OverrideTarget::Address { address, .. } if endpoint.address() != Some(*address));
-                servers += 1;
-                match usability(backend, endpoint, holders) {
+                match health(backend, endpoint, holders) {
                     Verdict::Down => {}
-                    _ if is_named && !is_other_address => takes_usable = true,
+                    _ if !is_in_service(backend, endpoint, &changes) => {
+                        takes_usable |= is_in_service(backend, endpoint, &[]);
+                    }
                     Verdict::Up => left += 1,
                     Verdict::Unknown => unchecked += 1,
                 }
@@ -40,14 +44,34 @@ impl Service {
     }
 }
 
-/// Whether a server can get clients. `Unknown` until its next health check has shown that.
-fn usability(backend: &Backend, endpoint: &Endpoint, holders: &[MemberId]) -> Verdict {
-    if backend.admin_state() != AdminState::Ready
-        || backend.weight() == 0
-        || !endpoint.may_get_clients()
-    {
-        return Verdict::Down;
+/// Whether operators and agents let a server get clients, after these `changes` of its backend.
+fn is_in_service(
+    backend: &Backend,
+    endpoint: &Endpoint,
+    changes: &[(&OverrideTarget, OverrideValue)],
+) -> bool {
+    let (mut weight, mut share) = (backend.weight(), endpoint.share());
+    for (target, value) in changes {
+        let address = match target {
+            OverrideTarget::Address { address, .. } => Some(*address),
+            _ => None,
+        };
+        match *value {
+            _ if address.is_some() && address != endpoint.address() => {}
+            OverrideValue::Weight(own) if address.is_some() => share = endpoint.share_with(own),
+            OverrideValue::Weight(own) => weight = own.unwrap_or(backend.settings().weight),
+            OverrideValue::State(AdminState::Drain | AdminState::Maint)
+            | OverrideValue::Registered(false) => return false,
+            _ => {}
+        }
     }
+    backend.admin_state().max(endpoint.admin) == AdminState::Ready
+        && endpoint.is_allowed_by_agent()
+        && weight.min(share) > 0
+}
+
+/// Whether a server would serve clients. `Unknown` until its next health check has shown that.
+fn health(backend: &Backend, endpoint: &Endpoint, holders: &[MemberId]) -> Verdict {
     // The holders have the clients, so their verdicts count before this node's. The nodes exchange none
     // about single addresses.
     let holder_has = |verdict| {

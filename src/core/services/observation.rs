@@ -48,8 +48,10 @@ pub struct BackendObservation {
     pub weight: u16,
     /// The backend may get new clients.
     pub is_usable: bool,
-    /// The backend has a DNS name instead of an address.
-    pub has_dns_name: bool,
+    /// The backend can have several addresses.
+    pub is_group: bool,
+    /// No command has added an address yet.
+    pub awaits_first_address: bool,
     /// The backend's agent, or the reply to its check, asks for no new clients.
     pub is_drained_by_agent: bool,
     /// The check has `type = "none"`.
@@ -68,7 +70,7 @@ pub struct BackendObservation {
     pub lost_on: Vec<MemberId>,
     /// The backend's addresses.
     pub endpoints: Vec<EndpointObservation>,
-    /// The addresses that the name lacks now, but that it has had lately or that have an override, each
+    /// The addresses that the backend lacks now, but that it has had lately or that have an override, each
     /// with the state that an operator has set.
     pub absent_addresses: Vec<(SocketAddr, AdminState)>,
     /// The part of its weight that the backend's agent allows, in percent.
@@ -207,16 +209,19 @@ fn observe_backend(
     let lost_on = running
         .filter(|id| peers.has_member_lost_backend(*id, service, position))
         .chain(backend.is_down_here_but_up_on_peer().then_some(me));
-    let parts = backend.weighted_addresses();
+    let parts: BTreeMap<_, _> = backend.weighted_addresses().into_iter().collect();
+    let whole = if backend.settings().weight_per_address {
+        parts.values().sum()
+    } else {
+        1.0
+    };
     let observe_endpoint = |endpoint: &Endpoint| {
-        let part = parts
-            .iter()
-            .find(|(address, _)| Some(*address) == endpoint.address());
+        let part = endpoint.address().and_then(|address| parts.get(&address));
         EndpointObservation {
             address: endpoint.address(),
             verdict: endpoint.verdict(),
             failure: endpoint.failure().cloned(),
-            part: part.map_or(0.0, |(_, part)| *part),
+            part: part.map_or(0.0, |part| part / whole),
             admin: endpoint.admin,
             has_refused: endpoint.has_recent_failed_connect(now),
             keeps_refusing_clients: endpoint.keeps_refusing_clients(backend.settings(), now),
@@ -231,7 +236,8 @@ fn observe_backend(
         admin: backend.admin_state(),
         weight: backend.weight(),
         is_usable: backend.is_usable(),
-        has_dns_name: backend.has_dns_name(),
+        is_group: backend.is_group(),
+        awaits_first_address: backend.awaits_first_address(),
         is_drained_by_agent: backend.is_drained_by_agent(),
         has_no_check: backend.settings().has_no_check,
         awaits_first_check: backend.awaits_first_health_check(),

@@ -193,7 +193,10 @@ fn build_pool_from_backends(backends: &[&Backend], service: &ServiceSettings) ->
             _ => split_weight_among_addresses(backend, balance),
         };
         let mut last_resorts = backend.last_resort_addresses();
-        last_resorts.retain(|address| parts.iter().all(|part| part.address != *address));
+        if !last_resorts.is_empty() {
+            let used: BTreeSet<_> = parts.iter().map(|part| part.address).collect();
+            last_resorts.retain(|address| !used.contains(address));
+        }
         fallback.extend(last_resorts.into_iter().map(target));
         for part in parts {
             has_unchecked |= part.is_unchecked;
@@ -208,7 +211,7 @@ fn build_pool_from_backends(backends: &[&Backend], service: &ServiceSettings) ->
     }
     Pool {
         balance,
-        targets: scale_weights_to_integers(&targets, balance),
+        targets: scale_weights_to_integers(&targets, backends, balance),
         fallback,
         has_unchecked,
         ..Pool::default()
@@ -231,7 +234,7 @@ fn split_weight_among_addresses(backend: &Backend, balance: Balance) -> Vec<Weig
     let is_unchecked = |endpoint: &Endpoint| {
         keeps_places && endpoint.verdict() == Verdict::Unknown && endpoint.may_get_clients()
     };
-    let mut checked = backend.weighted_addresses();
+    let mut checked: BTreeMap<_, _> = backend.weighted_addresses().into_iter().collect();
     let endpoints = backend.endpoints().iter();
     if balance.keeps_backend_until_marked_down() {
         checked.extend(
@@ -248,8 +251,8 @@ fn split_weight_among_addresses(backend: &Backend, balance: Balance) -> Vec<Weig
             .count()) as f64;
     let part = |endpoint: &Endpoint| {
         let address = endpoint.address().unwrap_or(UNRESOLVED);
-        match checked.iter().find(|(known, _)| *known == address) {
-            Some((_, part)) => Some(WeightedAddress {
+        match checked.get(&address) {
+            Some(part) => Some(WeightedAddress {
                 address,
                 fraction: part * (checked.len() as f64 / all),
                 is_unchecked: false,
@@ -284,16 +287,12 @@ fn split_weight_for_source_hash(backend: &Backend, is_udp: bool) -> Vec<Weighted
         .map(|endpoint| endpoint.priority);
     let best = priorities.min();
     let preferred = endpoints.filter(|endpoint| Some(endpoint.priority) == best);
-    let shares: f64 = preferred
-        .clone()
-        .map(|endpoint| f64::from(endpoint.share()))
-        .sum();
+    let fraction = backend.divide_weight(preferred.clone());
     let part = |endpoint: &Endpoint| {
         let address = endpoint.address().unwrap_or(UNRESOLVED);
-        let fraction = f64::from(endpoint.share()) / shares * endpoint.share_factor();
         WeightedAddress {
             address,
-            fraction,
+            fraction: fraction(endpoint),
             is_unchecked: endpoint.verdict() == Verdict::Unknown,
         }
     };
@@ -316,23 +315,46 @@ fn number_endpoints_per_ip(backends: &[&Backend]) -> BTreeMap<EndpointId, u16> {
 }
 
 /// Scales fractional weights to integers, which the proxy needs.
-fn scale_weights_to_integers(targets: &[(PoolTarget, f64)], balance: Balance) -> Vec<PoolTarget> {
-    /// The largest weight after scaling. 240 has many divisors, so that a backend with two to six
+fn scale_weights_to_integers(
+    targets: &[(PoolTarget, f64)],
+    backends: &[&Backend],
+    balance: Balance,
+) -> Vec<PoolTarget> {
+    /// The usual largest weight after scaling. 240 has many divisors, so that a backend with two to six
     /// addresses gets exactly as many connections as one with one address.
     const LARGEST: f64 = 240.0;
-    let largest = targets
-        .iter()
-        .map(|(.., weight)| *weight)
-        .fold(0.0, f64::max);
-    let is_whole = targets.iter().all(|(.., weight)| weight.fract() == 0.0);
+    /// Rounding changes a weight of this size by 2 % at most.
+    const SMALLEST: f64 = 24.0;
+    let weights = || targets.iter().map(|(_, weight)| *weight);
     let scale = if balance.needs_client_address() {
         // A scale that depends on the other targets would round differently when one of them fails, and
         // move clients between healthy servers. A configured weight is 256 at most, so the result fits.
-        LARGEST
-    } else if is_whole {
+        let has_large_group = backends
+            .iter()
+            .any(|one| one.endpoints().len() as f64 > SMALLEST);
+        let heaviest = backends.iter().map(|one| {
+            let own = one
+                .endpoints()
+                .iter()
+                .filter_map(|endpoint| endpoint.weight);
+            own.fold(one.weight(), u16::max)
+        });
+        let spare = 256 / heaviest.fold(1, u16::max);
+        LARGEST * f64::from(if has_large_group { spare } else { 1 })
+    } else if weights().all(|weight| weight.fract() == 0.0) {
         1.0
     } else {
-        LARGEST / largest
+        // The addresses of a large group have small weights beside a single server. The sum of the
+        // weights is the length of the proxy's cycle, so their mean stays at `LARGEST`.
+        let (smallest, largest) = (
+            weights().fold(f64::MAX, f64::min),
+            weights().fold(0.0, f64::max),
+        );
+        let mean = weights().sum::<f64>() / targets.len() as f64;
+        (SMALLEST / smallest)
+            .min(LARGEST / mean)
+            .min(f64::from(u16::MAX) / largest)
+            .max(LARGEST / largest)
     };
     let target = |(target, weight): &(PoolTarget, f64)| PoolTarget {
         weight: (weight * scale).round().max(1.0) as u16,

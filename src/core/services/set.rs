@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use super::backend::AdminChange;
 use super::{Backend, CheckRun, Endpoint, Health, Peers, Service};
 use crate::model::{
-    AddressOverrides, AgentAdvice, BackendId, BackendLoads, BackendReach, BackendSet, CheckFailure,
-    CheckId, CheckResult, CheckSettings, ClientOrders, CommandFailure, EndpointId, MemberId,
-    Overrides, Pool, Pools, ResolvedAddress, ServiceId, ServiceSettings, Settings, Time, Tracked,
-    Verdict, VerdictChange, VipSettings,
+    AddressOverrides, AgentAdvice, BackendAddress, BackendId, BackendLoads, BackendReach,
+    BackendSet, CheckFailure, CheckId, CheckResult, CheckSettings, ClientOrders, CommandFailure,
+    EndpointId, MemberId, Overrides, Pool, Pools, ResolvedAddress, ServiceId, ServiceSettings,
+    Settings, Time, Tracked, Verdict, VerdictChange, VipSettings,
 };
 use crate::output::{Effects, Output};
 
@@ -501,6 +501,39 @@ impl Services {
         }
     }
 
+    /// Gives each backend with `register` those of its addresses that the file admits. A node that
+    /// `is_starting` waits for their first checks.
+    pub(crate) fn apply_registered_addresses(
+        &mut self,
+        overrides: &Overrides,
+        is_starting: bool,
+        effects: &mut Effects,
+    ) {
+        for service in &mut self.list {
+            for position in 0..service.backends.len() {
+                let backend = &service.backends[position];
+                let BackendAddress::Registered(rules) = &backend.settings().address else {
+                    continue;
+                };
+                let rows = overrides.registered(&service.name, backend.name());
+                let mut addresses: Vec<_> = rows.map(|(address, _)| address).collect();
+                addresses.retain(|address| rules.admits(*address));
+                let present = backend.endpoints().iter().map(Endpoint::address);
+                if present.eq(addresses.iter().copied().map(Some)) {
+                    continue;
+                }
+                let id = backend.id();
+                let change = service.change_backend(position, |backend| {
+                    backend.set_group(&addresses, is_starting, self.me)
+                });
+                effects.push(Output::AddressesChanged { backend: id });
+                effects.push(Output::PoolsChanged);
+                // The wait for a first check is no news.
+                report_backend_change(id, change.filter(|one| one.to != Verdict::Unknown), effects);
+            }
+        }
+    }
+
     pub(crate) fn apply_overrides(
         &mut self,
         overrides: &Overrides,
@@ -518,7 +551,7 @@ impl Services {
                 let id = backend.id();
                 let (admin, weight) =
                     overrides.backend_state_and_weight(&service.name, backend.name(), now);
-                let addresses = if backend.has_dns_name() {
+                let addresses = if backend.is_group() {
                     overrides.of_addresses(&service.name, backend.name(), now)
                 } else {
                     AddressOverrides::new()

@@ -12,7 +12,7 @@ use crate::clients::ClusterClients;
 use crate::reload::{LoopRequest, ReloadRequest, ReloadRequestSender};
 use crate::roster::scrape_targets;
 use crate::upgrade::Requester;
-use chinthe_config::{Access, ErrorReport};
+use chinthe_config::{Access, ErrorReport, Token};
 use chinthe_core::OverrideTarget;
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
@@ -86,6 +86,13 @@ impl Daemon for AdminDaemon {
             .map_or(Access::Metrics, |latest| {
                 latest.snapshot.node.config.admin.node_access
             })
+    }
+
+    fn tokens(&self) -> Vec<Token> {
+        let latest = self.observer.latest_snapshot();
+        latest.map_or_else(Vec::new, |latest| {
+            latest.snapshot.node.config.admin.tokens.clone()
+        })
     }
 
     fn metrics(&self, format: MetricsFormat, admin_requests: RequestCounts) -> Vec<String> {
@@ -163,7 +170,7 @@ impl Daemon for AdminDaemon {
         let (driver, clients, force) = (self.driver.clone(), self.clients.clone(), request.force);
         let set = move || {
             driver.send_request(|answer| DriverNotification::SetOverride {
-                request,
+                request: Box::new(request),
                 operator,
                 answer,
                 span,
@@ -216,11 +223,17 @@ impl Daemon for AdminDaemon {
         self.reload_requests.send(ReloadRequest::Refused(error));
     }
 
-    fn baseline(&self) -> oneshot::Receiver<String> {
+    fn baseline(&self, with_clients: bool) -> oneshot::Receiver<String> {
         let baseline = self
             .driver
             .send_request(|answer| DriverNotification::Reload(LoopRequest::Baseline(answer)));
-        spawn(async { serde_json::to_string(&baseline.await.ok()?).ok() })
+        spawn(async move {
+            let mut baseline = baseline.await.ok()?;
+            for service in baseline.services.iter_mut().filter(|_| !with_clients) {
+                service.clients.clear();
+            }
+            serde_json::to_string(&baseline).ok()
+        })
     }
 
     fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult> {

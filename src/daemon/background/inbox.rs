@@ -49,7 +49,7 @@ pub(crate) enum DriverNotification {
     /// An operator sets an override: a manual setting such as the drain of a backend or node, or
     /// the move of a VIP.
     SetOverride {
-        request: OverrideRequest,
+        request: Box<OverrideRequest>,
         operator: Operator,
         /// The channel for the reply. If the inbox is full, the channel is dropped, from which the
         /// client learns that nothing has changed.
@@ -331,6 +331,8 @@ mod tests {
         let send_request = || {
             let target = chinthe_core::OverrideTarget::Node { node: "ha1".into() };
             let request = OverrideRequest {
+                further_weights: Vec::new(),
+                wait: false,
                 owner: None,
                 close_after: None,
                 reason: None,
@@ -349,7 +351,7 @@ mod tests {
                 },
             };
             sender.send(DriverNotification::SetOverride {
-                request,
+                request: Box::new(request),
                 operator,
                 answer,
                 span,

@@ -72,6 +72,7 @@ impl ClusterClients {
             if let Answer::Connections(part) = answer {
                 list.extend(part.connections);
                 list.truncated |= part.truncated;
+                list.is_incomplete |= part.is_incomplete;
                 list.not_relayed = list.not_relayed.saturating_add(part.not_relayed);
             }
         }
@@ -299,7 +300,11 @@ impl ClusterClients {
 
 fn own_answer(observer: &StatusObserver, question: &Question) -> Option<Answer> {
     let (proxy, latest) = observer.proxy.upgrade().zip(observer.latest_snapshot())?;
-    answers::answer(question, &proxy, &latest.snapshot.node)
+    let mut answer = answers::answer(question, &proxy, &latest.snapshot.node)?;
+    if let Answer::Connections(list) = &mut answer {
+        list.is_incomplete = latest.snapshot.is_inheriting;
+    }
+    Some(answer)
 }
 
 /// The other nodes that may have clients, and whether each one runs.

@@ -24,7 +24,7 @@ impl Driver {
         let WaitingCommand {
             request, operator, ..
         } = &waiting;
-        if overrides::new_command(request.target.clone(), request, operator).needs_turn() {
+        if overrides::new_command(request, operator).needs_turn() {
             self.commands.waiting.push(waiting);
             self.network.view.request_turn(&self.core);
         } else {
@@ -64,19 +64,30 @@ impl Driver {
         }
         let _span = tracing::info_span!(parent: &span, "driver.said").entered();
         match self.set_override(&request, &operator) {
-            Ok((command, stamp, warning)) => {
+            Ok((command, stamp, warnings)) => {
                 self.network.view.record_command(stamp);
                 self.apply_operator_request();
                 let now = clock::now();
                 let revision = self.storage.store(self.core.overrides(), now);
-                let overrides =
-                    overrides_of_target(&self.core, &self.node.identity, &command.target, now);
+                let of_target = |target| {
+                    overrides_of_target(
+                        &self.core,
+                        &self.node.identity,
+                        target,
+                        request.is_registration(),
+                        now,
+                    )
+                };
+                let mut overrides = of_target(&command.target);
+                for (target, _) in &command.further_weights {
+                    overrides.entries.extend(of_target(target).entries);
+                }
                 let remaining = refusals::warn_of_remaining(&command, &overrides.entries);
                 let reply = OverrideReply {
                     overrides,
                     owner: request.has_owner().then(|| command.owner.to_string()),
                     ended: None,
-                    warnings: remaining.into_iter().chain(warning).collect(),
+                    warnings: remaining.into_iter().chain(warnings).collect(),
                 };
                 self.commands.add(reply, stamp, revision, answer, now);
             }
@@ -86,32 +97,33 @@ impl Driver {
     }
 
     /// Validates and sets an operator's override, such as a drain or the move of a VIP. Returns the
-    /// command, the stamp of its last entry, and a warning.
+    /// command, the stamp of its last entry, and the warnings.
     fn set_override(
         &mut self,
         request: &OverrideRequest,
         operator: &Operator,
-    ) -> Result<(OverrideCommand, OverrideStamp, Option<Failure>), OverrideRefused> {
+    ) -> Result<(OverrideCommand, OverrideStamp, Vec<Failure>), OverrideRefused> {
         let (core, node, now) = (&self.core, &self.node, clock::now());
-        let target = overrides::resolve_override_target(core, node, request)?;
-        let command = overrides::new_command(target, request, operator);
+        let command = overrides::resolve_command(core, node, request, operator)?;
         let warning = client_orders::check_effect(&node.config, core.overrides(), request, now)?;
         let entries = (core.plan_command(&command, now, wall_clock_unix_ms()))
             .map_err(|refusal| refusals::describe_refusal(&refusal, &command, core, node))?;
         overrides::check_drain_keeps_vips_served(core, node, request, now)?;
         overrides::check_vip_move_can_succeed(core, node, &command.target, request, now)?;
+        let mut warnings = refusals::warn_of_removal(&command, core, node, now);
+        warnings.extend(warning);
         let mut last = None;
         for (target, entry) in entries {
             let stamp = *last.insert(entry.stamp);
             let shown = override_entry((&target, &entry), self.core.roster(), &self.node.identity);
             self.record_input_in_core(Input::Command { target, entry }, now);
-            if !self.core.overrides().history().has_seen(stamp) {
+            if !self.core.overrides().has_taken(stamp) {
                 return Err(refusals::too_many(&command.target));
             }
             log_override(&shown, &command);
         }
         let last = last.expect("a valid request has a setting");
-        Ok((command, last, warning))
+        Ok((command, last, warnings))
     }
 
     /// Replies to each command whose override has reached the disk and the other nodes.
@@ -170,6 +182,38 @@ fn log_override(entry: &OverrideEntry, command: &OverrideCommand) {
         entry.reason.as_deref(),
         entry.owner.as_deref(),
     );
+    if let (
+        OverrideTarget::Address {
+            service,
+            backend,
+            address,
+        },
+        OverrideSetting::Registered(is_added),
+    ) = (&entry.target, &entry.setting)
+    {
+        let (address, reason) = (
+            &address.to_string(),
+            Some(&*command.reason).filter(|text| !text.is_empty()),
+        );
+        return if *is_added {
+            Event::BackendAddressAdded {
+                service,
+                backend,
+                address,
+                by,
+                reason,
+            }
+        } else {
+            Event::BackendAddressRemoved {
+                service,
+                backend,
+                address,
+                by,
+                reason,
+            }
+        }
+        .emit();
+    }
     let OverrideTarget::Client { network, service } = &entry.target else {
         return Event::OverrideSet {
             target: &target_text(&entry.target),

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use crate::services::path_checks;
 use crate::setup::Node;
-use chinthe_config::{self as config, Config, Transport};
+use chinthe_config::{self as config, Config, OwnPorts, Transport};
 use chinthe_core::notify::{NotifyRepetition, NotifySchedule};
 use chinthe_core::path_checks::PlannedPathCheck;
 use chinthe_core::{
-    AdminState, BackendId, CheckFailure, CheckId, CommandFailure, HealthInput, Holders, Input,
-    NodeObservation, PathInput, Service, Services, Time, Transition, VipId, VipInput, VipInstance,
-    Vips,
+    AdminState, BackendId, CheckFailure, CheckId, CommandFailure, Endpoint, HealthInput, Holders,
+    Input, NodeObservation, PathInput, Service, Services, Time, Transition, VipId, VipInput,
+    VipInstance, Vips,
 };
 use chinthe_health::{
     AgentReport, Commands, HealthCheckResult, HealthChecks, HealthReport, LookupResult,
@@ -27,6 +27,8 @@ use chinthe_report::telemetry::Event;
 
 /// How long a tracked file may be empty. A job that writes it with `>` empties it when it starts.
 const LONGEST_JOB: Duration = Duration::from_secs(60);
+/// An event has this many of the addresses of a name.
+const LOGGED_ADDRESSES: usize = 64;
 
 /// The control loop's handle for the `health` thread, which runs the health checks and the `notify`
 /// commands.
@@ -44,6 +46,7 @@ pub(crate) struct HealthThread {
 
 impl HealthThread {
     pub(crate) fn new(checks: HealthChecks, config: &Config) -> Self {
+        checks.set_own_ports(OwnPorts::new(config));
         checks.replace(&config.services, &config.checks);
         Self {
             checks,
@@ -60,6 +63,7 @@ impl HealthThread {
             .retain(|id, _| vips.get(*id).is_some_and(VipInstance::has_notify));
         self.without_number
             .retain(|id, _| config.checks.iter().any(|check| check.id == *id));
+        self.checks.set_own_ports(OwnPorts::new(config));
         self.checks.replace(&config.services, &config.checks);
         // `replace` has started the checks of all new and changed backends, so pause those of
         // backends in maintenance again.
@@ -67,6 +71,17 @@ impl HealthThread {
             if backend.admin_state() == AdminState::Maint {
                 self.checks.pause(backend.id(), true);
             }
+            if backend.is_registered() {
+                self.update_addresses(backend.id(), services);
+            }
+        }
+    }
+
+    /// Passes the addresses of a backend with `register` to its health checks.
+    pub(super) fn update_addresses(&self, id: BackendId, services: &Services) {
+        if let Some((_, backend)) = services.backend(id) {
+            let addresses = backend.endpoints().iter().filter_map(Endpoint::address);
+            self.checks.set_registered(id, addresses.collect());
         }
     }
 
@@ -381,9 +396,13 @@ fn dns_result_to_input(result: LookupResult, services: &Services) -> Option<Inpu
             }
             .emit();
         } else {
-            let addresses: Vec<String> = addresses
+            let more = addresses.len().saturating_sub(LOGGED_ADDRESSES);
+            let first = addresses
                 .iter()
-                .map(|found| found.address.to_string())
+                .take(LOGGED_ADDRESSES)
+                .map(|found| found.address.to_string());
+            let addresses: Vec<_> = first
+                .chain((more > 0).then(|| format!("and {more} more")))
                 .collect();
             Event::BackendResolved {
                 service,

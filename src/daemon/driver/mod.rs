@@ -22,6 +22,7 @@
 //!
 //! `outputs.rs` routes the core's outputs. `commands.rs`, `reload.rs` and `upgrade/` have the procedures that involve several parts.
 
+mod addresses;
 mod client_orders;
 mod commands;
 pub(crate) mod confirmations;
@@ -532,7 +533,7 @@ impl Driver {
                 span,
             } => {
                 self.take_command(WaitingCommand {
-                    request,
+                    request: *request,
                     operator,
                     answer,
                     span,
@@ -670,6 +671,7 @@ impl Driver {
             secret_ids: guard.keyring.ids(),
             started_at: report.started_at,
             is_stopping: self.stop.is_some(),
+            is_inheriting: services.incoming.is_some(),
             now,
         };
         report.status.publish(Published {

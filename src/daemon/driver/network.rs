@@ -113,7 +113,7 @@ impl ClusterNetwork {
             advertisement: message::encode(&Message::Advertisement(member.advertisement().clone())),
         });
         let overrides = overrides
-            .iter()
+            .rows()
             .map(|(target, entry)| (target.clone(), entry.clone(), entry.expires_at));
         SavedClusterNetwork {
             envelopes: self.peers.save(),

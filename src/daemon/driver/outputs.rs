@@ -5,7 +5,9 @@ use chinthe_core::guard::VipOrder;
 use chinthe_core::{Claimant, Output, VipState};
 use chinthe_privileged::clock;
 use chinthe_privileged::guard::Order;
-use chinthe_report::reporter::{log_check_change, log_end_by_file, log_expiry};
+use chinthe_report::reporter::{
+    log_check_change, log_end_by_file, log_expiry, log_forgotten_address,
+};
 
 /// The `match` has no wildcard, so a new output can't be forgotten.
 pub(super) fn carry_out(driver: &mut Driver, output: Output) {
@@ -103,6 +105,7 @@ pub(super) fn carry_out(driver: &mut Driver, output: Output) {
         }
 
         // The checks.
+        Output::AddressesChanged { backend } => health.update_addresses(backend, core.services()),
         Output::CheckBackend { backend } => health.checks.check_now(backend),
         Output::PauseHealthChecks { backend, pause } => health.checks.pause(backend, pause),
         Output::SuspectPort { backend, address } => {
@@ -123,6 +126,7 @@ pub(super) fn carry_out(driver: &mut Driver, output: Output) {
                 report.measure_override_propagation(stamp, core.node());
             }
         }
+        Output::AddressForgotten { target } => log_forgotten_address(&target),
         Output::OverrideExpired {
             target,
             value,

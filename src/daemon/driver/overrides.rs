@@ -3,6 +3,7 @@
 
 use chinthe_report::exchange::wall_clock_unix_ms;
 
+use super::addresses;
 use crate::setup::Node;
 use crate::setup::errors::find_name;
 use chinthe_config::Vip;
@@ -13,29 +14,56 @@ use chinthe_report::admin::{Operator, OverrideRefused, OverrideRequest, Override
 use chinthe_report::status::{describe_faults, describe_shortage, list};
 use chinthe_wire::{member_id, vip_id};
 
-/// Checks that the names in an operator's override request exist, and returns the backend, VIP or
-/// node that the override applies to. For a VIP in a group of VIPs that move together, that is the
-/// group's leading VIP.
-pub(super) fn resolve_override_target(
+/// Checks that the names in an operator's request exist, and returns it in the terms of the core.
+pub(super) fn resolve_command(
     core: &Core,
     node: &Node,
     request: &OverrideRequest,
-) -> Result<OverrideTarget, OverrideRefused> {
-    // An override whose target only another node's file has can be ended here, too.
-    let is_end = request
-        .settings
-        .iter()
-        .all(|setting| OverrideValue::from(setting).is_default());
-    let mut overrides = core.overrides().iter();
-    if !(is_end && overrides.any(|(target, _)| *target == request.target)) {
-        check_target_exists(core, node, &request.target)?;
+    operator: &Operator,
+) -> Result<OverrideCommand, OverrideRefused> {
+    let mut command = new_command(request, operator);
+    command.target = resolve_target(core, node, &request.target, &request.settings)?;
+    for (target, weight) in &mut command.further_weights {
+        *target = resolve_target(core, node, target, &[OverrideSetting::Weight(*weight)])?;
     }
-    for setting in &request.settings {
+    Ok(command)
+}
+
+/// Returns the backend, address, VIP, node or client that gets the `settings`. For a VIP in a group of
+/// VIPs that move together, that is the group's leading VIP.
+fn resolve_target(
+    core: &Core,
+    node: &Node,
+    target: &OverrideTarget,
+    settings: &[OverrideSetting],
+) -> Result<OverrideTarget, OverrideRefused> {
+    let is_registration = matches!(settings, [OverrideSetting::Registered(_)]);
+    let mut target = target.clone();
+    if let OverrideTarget::Address {
+        service,
+        backend,
+        address,
+    } = &mut target
+        && (address.port() == 0 || is_registration)
+    {
+        let found = addresses::find_backend(core, service, backend);
+        *address = found.map_or(Ok(*address), |one| {
+            addresses::complete(one, *address, is_registration)
+        })?;
+    }
+    // An override whose target only another node's file has can be ended here, too.
+    let is_end = (settings.iter()).all(|setting| OverrideValue::from(setting).is_default());
+    let mut rows = core.overrides().rows();
+    let is_own_kind = |value| matches!(value, OverrideValue::Registered(_)) == is_registration;
+    if !(is_end && rows.any(|(known, row)| *known == target && is_own_kind(row.value))) {
+        check_target_exists(core, node, &target, is_registration)?;
+    }
+    for setting in settings {
         if let OverrideSetting::Holder(Some(holder)) = setting {
             check_node_can_hold_vips(core, node, holder)?;
         }
     }
-    Ok(match &request.target {
+    Ok(match &target {
         OverrideTarget::Vip { vip } => {
             let configured = node.config.vips.iter().find(|known| known.name == *vip);
             OverrideTarget::Vip {
@@ -46,19 +74,15 @@ pub(super) fn resolve_override_target(
     })
 }
 
-/// The request of an `operator` in the terms of the core. `target` is the result of
-/// [`resolve_override_target`].
-pub(super) fn new_command(
-    target: OverrideTarget,
-    request: &OverrideRequest,
-    operator: &Operator,
-) -> OverrideCommand {
+/// The request of an `operator` in the terms of the core, with its targets as they are written.
+pub(super) fn new_command(request: &OverrideRequest, operator: &Operator) -> OverrideCommand {
     let mut owner = operator.owner.clone();
     if let Some(label) = &request.owner {
         owner.label.clone_from(label);
     }
     OverrideCommand {
-        target,
+        target: request.target.clone(),
+        further_weights: request.further_weights.clone(),
         values: request.settings.iter().map(OverrideValue::from).collect(),
         owner,
         duration: request.duration,
@@ -132,8 +156,8 @@ pub(super) fn check_drain_keeps_vips_served(
 }
 
 /// Refuses a request to move a VIP unless the destination node would then rank first among the
-/// candidates for that VIP. Other requests pass. `target` is the result of
-/// [`resolve_override_target`].
+/// candidates for that VIP. Other requests pass. `target` is that of the
+/// [resolved](resolve_command) command.
 pub(super) fn check_vip_move_can_succeed(
     core: &Core,
     node: &Node,
@@ -214,6 +238,7 @@ fn check_target_exists(
     core: &Core,
     node: &Node,
     target: &OverrideTarget,
+    is_registration: bool,
 ) -> Result<(), OverrideRefused> {
     let Node {
         config, identity, ..
@@ -240,8 +265,14 @@ fn check_target_exists(
                 service: service.clone(),
                 backend: backend.clone(),
             };
-            check_target_exists(core, node, &of_backend)?;
-            check_address_exists(core, service, backend, *address)
+            check_target_exists(core, node, &of_backend, false)?;
+            addresses::find_backend(core, service, backend).map_or(Ok(()), |found| {
+                if is_registration {
+                    addresses::check_admitted(found, *address)
+                } else {
+                    addresses::check_exists(found, *address)
+                }
+            })
         }
         OverrideTarget::Everywhere { backend } => {
             let backends = services.iter().flat_map(|service| &service.backends);
@@ -263,41 +294,6 @@ fn check_target_exists(
     }
 }
 
-/// An address that has left its name is accepted, because its connections can continue.
-fn check_address_exists(
-    core: &Core,
-    service: &str,
-    name: &str,
-    address: std::net::SocketAddr,
-) -> Result<(), OverrideRefused> {
-    let backends = core
-        .services()
-        .get(chinthe_wire::service_id(service))
-        .map(chinthe_core::Service::backends);
-    let backend = backends
-        .into_iter()
-        .flatten()
-        .find(|backend| backend.name() == name);
-    let Some(backend) = backend.filter(|backend| backend.has_dns_name()) else {
-        return Err(OverrideRefused::UnknownTarget(format!(
-            "`{service}/{name}` has no DNS name, so leave the address out"
-        )));
-    };
-    let present = backend
-        .endpoints()
-        .iter()
-        .filter_map(chinthe_core::Endpoint::address);
-    let known: Vec<String> = present
-        .chain(backend.absent_addresses())
-        .map(|known| known.to_string())
-        .collect();
-    check_name_is_known(
-        &format!("address of `{service}/{name}`"),
-        &address.to_string(),
-        known.iter().map(String::as_str),
-    )
-}
-
 fn check_node_can_hold_vips(core: &Core, node: &Node, holder: &str) -> Result<(), OverrideRefused> {
     check_target_exists(
         core,
@@ -305,6 +301,7 @@ fn check_node_can_hold_vips(core: &Core, node: &Node, holder: &str) -> Result<()
         &OverrideTarget::Node {
             node: holder.into(),
         },
+        false,
     )?;
     if node.config.cluster.is_witness(holder) {
         return Err(OverrideRefused::UnknownTarget(format!(
@@ -338,6 +335,8 @@ mod tests {
         };
         let settings = vec![OverrideSetting::State(AdminState::Drain)];
         let request = OverrideRequest {
+            further_weights: Vec::new(),
+            wait: false,
             close_after: None,
             force: false,
             owner: None,
@@ -346,8 +345,7 @@ mod tests {
             duration: None,
             reason: None,
         };
-        let target = resolve_override_target(&core, &node, &request)
-            .map_err(|refusal| refusal.to_string())?;
+
         let operator = Operator {
             description: "alice".into(),
             owner: Owner {
@@ -355,7 +353,8 @@ mod tests {
                 label: String::new(),
             },
         };
-        let command = new_command(target, &request, &operator);
+        let command = resolve_command(&core, &node, &request, &operator)
+            .map_err(|refusal| refusal.to_string())?;
         for (target, entry) in core.plan_command(&command, Time::ZERO, 1).unwrap() {
             core.handle(chinthe_core::Input::Command { target, entry }, Time::ZERO);
         }

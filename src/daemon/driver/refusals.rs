@@ -2,7 +2,10 @@
 
 use crate::setup::Node;
 use chinthe_config::Failure;
-use chinthe_core::{CommandRefusal, Core, OverrideCommand, OverrideTarget, TargetedOverride};
+use chinthe_core::{
+    CommandRefusal, Core, MAX_CLUSTER_ADDRESSES, MAX_GROUP_ADDRESSES, OverrideCommand,
+    OverrideTarget, OverrideValue, TargetedOverride, Time,
+};
 use chinthe_report::admin::{OverrideEntry, OverrideRefused, target_text};
 use chinthe_report::observe::override_entry;
 use chinthe_report::status::list;
@@ -21,6 +24,16 @@ pub(super) fn describe_refusal(
     };
     let reason = match refusal {
         CommandRefusal::TooMany => return too_many(&command.target),
+        CommandRefusal::GroupIsFull => {
+            return OverrideRefused::NotAdmitted(format!(
+                "the backend has the maximum number of addresses, {MAX_GROUP_ADDRESSES}; remove one, or use another backend"
+            ));
+        }
+        CommandRefusal::TooManyAddresses => {
+            return OverrideRefused::NotAdmitted(format!(
+                "the backends have the maximum number of addresses, {MAX_CLUSTER_ADDRESSES} in all; remove one"
+            ));
+        }
         CommandRefusal::Shortens(existing) => {
             format!(
                 "this would shorten an override. {}",
@@ -46,8 +59,8 @@ pub(super) fn describe_refusal(
             needed,
             ..
         } => format!(
-            "this would leave `{service}` with {left} usable server{}, and its `min_backends` is {needed}",
-            if *left == 1 { "" } else { "s" }
+            "this would leave `{service}` with {}, and its `min_backends` is {needed}",
+            servers_text(*left)
         ),
     };
     OverrideRefused::Harmful {
@@ -84,6 +97,57 @@ pub(super) fn warn_of_remaining(
             "each owner ends its own; `--force` ends all",
         )
     })
+}
+
+/// The warnings before a `remove`, which nothing refuses, because that server is going anyway.
+pub(super) fn warn_of_removal(
+    command: &OverrideCommand,
+    core: &Core,
+    node: &Node,
+    now: Time,
+) -> Vec<Failure> {
+    let mut warnings = Vec::new();
+    if command.values != [OverrideValue::Registered(false)] {
+        return warnings;
+    }
+    if let Err(CommandRefusal::TooFewServers {
+        service,
+        left,
+        needed,
+        ..
+    }) = core.check_min_backends(command, now)
+    {
+        warnings.push(Failure::new(
+            format!(
+                "`{service}` has {} left, and its `min_backends` is {needed}",
+                servers_text(left)
+            ),
+            "add another server; `chinthe status` shows those that are not usable",
+        ));
+    }
+    let mut ending = core.overrides().ending_with(&command.target, now);
+    ending.retain(|(_, entry)| {
+        entry
+            .owner
+            .as_ref()
+            .is_some_and(|owner| *owner != command.owner)
+    });
+    let shown = |found| override_entry(found, core.roster(), &node.identity);
+    let foreign: Vec<_> = ending.into_iter().map(shown).collect();
+    if !foreign.is_empty() {
+        warnings.push(Failure::new(
+            format!(
+                "other owners' overrides end with the address. {}",
+                describe_all(&foreign)
+            ),
+            "if the address is added again, it gets clients",
+        ));
+    }
+    warnings
+}
+
+fn servers_text(count: usize) -> String {
+    format!("{count} usable server{}", if count == 1 { "" } else { "s" })
 }
 
 fn describe_all(entries: &[OverrideEntry]) -> String {

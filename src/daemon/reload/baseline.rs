@@ -27,6 +27,7 @@ pub(crate) fn observe_baseline(
     let name = &node.identity.name;
     let mut backends = Vec::new();
     let (mut overridden_ids, mut weighted) = (BTreeSet::new(), BTreeMap::new());
+    let mut registered = BTreeMap::new();
     let named = core.overrides.all.named_backends();
     for (service, observed) in config.services.iter().zip(&core.services) {
         let is_named = named.in_service(&service.name);
@@ -49,6 +50,17 @@ pub(crate) fn observe_baseline(
             }
             if !state.is_ready || weighted.contains_key(&backend.id) {
                 overridden_ids.insert(backend.id);
+            }
+            if matches!(
+                configured.address,
+                chinthe_config::AddressSource::Registered(_)
+            ) && backend.verdict == Verdict::Up
+            {
+                let up = backend
+                    .endpoints
+                    .iter()
+                    .filter(|one| one.verdict == Verdict::Up);
+                registered.insert(backend.id, up.filter_map(|one| one.address).collect());
             }
             backends.push((backend.id, state));
         }
@@ -120,6 +132,7 @@ pub(crate) fn observe_baseline(
         backends,
         overridden,
         weighted,
+        registered,
         checks: checks.collect(),
         vips: vips.collect(),
         member_macs: advertised.map(|vip| vip.mac).collect(),

@@ -184,7 +184,7 @@ mod tests {
             files: [0; 32],
             lints: Vec::new(),
             secrets: Vec::new(),
-            token: None,
+
             certificate: None,
             interfaces: Vec::new(),
         };

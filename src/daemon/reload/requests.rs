@@ -54,7 +54,7 @@ pub(crate) enum LoopRequest {
     /// Also accept messages that are encrypted with these secrets.
     AcceptSecrets(Vec<Secret>),
     /// The first error in the files on disk, for the status. `None` if they are valid again.
-    ShowFileError(Option<String>),
+    ShowFileError(Option<chinthe_config::Confidential>),
     StartNewDaemon(NewDaemonReason),
     /// Apply the new configuration, or report the error.
     Finish(Result<Box<PreparedReload>, ErrorReport>, Requester),

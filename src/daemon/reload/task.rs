@@ -269,7 +269,7 @@ impl Host {
             // Another node may be the cause, so this node's status gets no refused reload.
             Conclusion::Refuse(error) if is_for_cluster => {
                 Event::ConfigReloadFailed {
-                    error: error.first_message(),
+                    error: &error.cause(),
                     by: &requester.by,
                 }
                 .emit();

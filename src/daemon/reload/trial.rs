@@ -7,7 +7,7 @@ use super::addresses::probe_new_vip_addresses_during;
 use crate::setup::errors::out_of_resources_at_start_error;
 use crate::setup::ports::{PortUse, TriedPort, probe_configured_ports, probe_port};
 use crate::setup::validation::{self, NodeStateAtValidation};
-use chinthe_config::{Config, Failure, Identity, Transport, interfaces};
+use chinthe_config::{AddressSource, Config, Failure, Identity, OwnPorts, Transport, interfaces};
 use chinthe_core::TrialResults;
 use chinthe_privileged::probes::{addresses_with_closed_connections, addresses_with_connections};
 use chinthe_reload::{
@@ -71,9 +71,23 @@ pub fn try_binding_ports<'a>(
 }
 
 /// Runs the new and changed checks with the privileges of the calling thread. Blocks for up to 12 s.
-pub fn run_checks(trial: Trial<'_>) -> Result<TrialResults, Failure> {
-    let (services, checks) = trial.checks_to_run();
-    chinthe_health::trial::run(&services, checks)
+/// A backend with `register` is tried at the addresses that it has on the running node.
+pub fn run_checks(trial: Trial<'_>, baseline: Option<&Baseline>) -> Result<TrialResults, Failure> {
+    let (mut services, checks) = trial.checks_to_run();
+    for service in &mut services {
+        service.backends.retain_mut(|backend| {
+            let AddressSource::Registered(rules) = &backend.address else {
+                return true;
+            };
+            let Some(present) = baseline.and_then(|one| one.registered.get(&backend.id)) else {
+                return false;
+            };
+            let admitted = present.iter().copied().filter(|one| rules.admits(*one));
+            backend.address = AddressSource::List(admitted.collect());
+            true
+        });
+    }
+    chinthe_health::trial::run(&services, checks, OwnPorts::new(trial.config))
         .map_err(|error| out_of_resources_at_start_error(&error))
 }
 
@@ -81,7 +95,7 @@ pub fn run_checks(trial: Trial<'_>) -> Result<TrialResults, Failure> {
 /// configuration would change on the running node (`baseline`). Blocks for up to 12 s.
 pub fn run_trial(trial: Trial<'_>, baseline: &Baseline) -> Result<Forecast, Failure> {
     let (checks, used_addresses) =
-        probe_new_vip_addresses_during(trial, baseline, || run_checks(trial));
+        probe_new_vip_addresses_during(trial, baseline, || run_checks(trial, Some(baseline)));
     let measured = Measurements {
         checks: checks?,
         used_addresses,

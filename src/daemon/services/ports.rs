@@ -214,7 +214,8 @@ impl PortLoadWatch {
         for (id, (name, limit)) in &self.limits {
             problems.push(Problem::ConnectionLimit {
                 service: name.clone(),
-                main_source: main_source(*id).map(|source| source.to_string()),
+                main_source: main_source(*id)
+                    .map(|source| chinthe_config::Confidential::new(source, "one address")),
                 is_own_limit: *limit == ConnectionLimit::Service,
                 full_backends: None,
             });

@@ -21,7 +21,7 @@ use chinthe_privileged::forwarding::{ForwardingObstacle, missing_sysctl_for_conf
 use chinthe_privileged::launcher::files::{ConfigFiles, FilesDigest};
 use chinthe_privileged::launcher::privileges::User;
 use chinthe_reload::{Ports, RunningNodeFacts, RunningVoters};
-use chinthe_report::admin::{self, Certificate, Token};
+use chinthe_report::admin::{self, Certificate};
 
 /// A configuration, with the files that it names, that has passed all checks on this host.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct ValidatedConfig {
     /// The cluster's secrets. The first one encrypts outgoing messages, and all are accepted for
     /// incoming ones.
     pub(crate) secrets: Vec<Secret>,
-    pub(crate) token: Option<Token>,
+
     pub(crate) certificate: Option<Certificate>,
     /// The name of each VIP's network interface on this node, in the order of the configuration.
     pub(crate) interfaces: Vec<String>,
@@ -90,7 +90,6 @@ pub(crate) fn validate_config_files(
     let open = |path: &Path| files.open_copy_of(path);
     let secrets = config::read_secrets(&config::secret_path(&config), open)?;
     let ValuesReadFromHost {
-        token,
         certificate,
         interfaces,
     } = check_config_against_host(&mut config, &identity, before, open)?;
@@ -105,17 +104,14 @@ pub(crate) fn validate_config_files(
         files: files.digest(),
         lints,
         secrets,
-        token,
         certificate,
         interfaces,
     })
 }
 
 /// The values that the validation of a configuration has read from this host: the admin server's
-/// token and certificate, and the VIPs' interfaces.
+/// certificate, and the VIPs' interfaces.
 pub(crate) struct ValuesReadFromHost {
-    /// The admin server's token.
-    token: Option<Token>,
     /// The admin server's certificate.
     certificate: Option<Certificate>,
     /// The name of each VIP's network interface on this node, in the order of the configuration.
@@ -133,12 +129,10 @@ pub(crate) fn check_config_against_host(
     if let NodeStateAtValidation::Running(running) = before {
         running.check_voter_change(config)?;
     }
-    let token = config
-        .admin
-        .token_file
-        .as_deref()
-        .map(|path| admin::read_token(path, open(path)));
-    let token = token.transpose()?.as_deref().map(Token::new);
+    if let Some(path) = &config.admin.token_file {
+        let token = admin::read_token(path, open(path))?;
+        config.admin.set_file_token(&token);
+    }
     let certificate = Certificate::read(&config.admin, open)?;
     let interfaces = if config.cluster.witness.contains(&identity.name) {
         reduce_to_witness(config);
@@ -158,7 +152,6 @@ pub(crate) fn check_config_against_host(
         NodeStateAtValidation::Running(running) => check_ports_are_free(config, identity, running)?,
     }
     Ok(ValuesReadFromHost {
-        token,
         certificate,
         interfaces,
     })

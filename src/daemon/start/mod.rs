@@ -297,7 +297,6 @@ fn start_parts(
         opened,
         failures,
         admin,
-        token,
         gossip,
         tracing,
     } = prepared;
@@ -413,7 +412,6 @@ fn start_parts(
         sources: admin::Sources {
             daemon: Box::new(daemon),
             events: report.events.log.clone(),
-            token,
             names,
         },
         run_link: Box::pin(run_link),

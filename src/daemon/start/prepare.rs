@@ -43,7 +43,7 @@ pub(super) struct PreparedStart {
     /// continues with such failures.
     pub(super) failures: ListenerFailures,
     pub(super) admin: (AdminListeners, admin::Listeners),
-    pub(super) token: Option<admin::Token>,
+
     pub(super) gossip: peers::Identity,
     pub(super) tracing: Option<Tracing>,
 }
@@ -153,7 +153,6 @@ pub(super) fn open_sockets_and_start_guard(
         node,
         digest,
         secrets,
-        token,
         certificate,
         interfaces,
         ..
@@ -240,7 +239,6 @@ pub(super) fn open_sockets_and_start_guard(
         opened,
         failures,
         admin,
-        token,
         gossip: own,
         tracing,
     })

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::closed_udp_ports::ClosedPorts;
 use super::lookups::Lookups;
+use super::loops::Loops;
 use super::names::{Addresses, Known};
 use super::schedule::Schedule;
 use super::{HealthReport, Reporter, Task};
@@ -20,8 +21,8 @@ use crate::probes::agent::{self, Agent, AgentReport};
 use crate::probes::probe::Probe;
 use crate::probes::steps::Passed;
 use crate::transport::failure::of_io_error;
-use chinthe_config::{Endpoint, Family, HealthCheck, HealthCheckKind, Service};
-use chinthe_model::{AgentAdvice, BackendId, CheckFailure, CommandFailure};
+use chinthe_config::{AddressSource, Family, HealthCheck, HealthCheckKind, Service};
+use chinthe_model::{AgentAdvice, BackendId, CheckFailure, CommandFailure, ServiceId};
 
 /// Checks begin in groups. The thread wakes once for a group, and has few sockets open at a time.
 pub(crate) const GROUP_SIZE: usize = 100;
@@ -35,7 +36,8 @@ pub(crate) struct CheckedBackend {
     pub(crate) id: BackendId,
     /// The names of the service and of the backend.
     pub(crate) name: [String; 2],
-    pub(crate) endpoint: Endpoint,
+    pub(crate) service: ServiceId,
+    pub(crate) source: AddressSource,
     pub(crate) family: Family,
     pub(crate) check: Arc<HealthCheck>,
     /// The backend's weight, if its agent's share is rounded. Otherwise a new weight doesn't
@@ -50,7 +52,8 @@ pub(crate) fn targets(services: &[Service]) -> Vec<CheckedBackend> {
             targets.push(CheckedBackend {
                 id: backend.id,
                 name: [service.name.clone(), backend.name.clone()],
-                endpoint: backend.address.clone(),
+                service: service.id,
+                source: backend.address.clone(),
                 family: backend.family,
                 check: Arc::clone(&backend.check),
                 strict_weight: (backend.check.is_strict && backend.check.agent.is_some())
@@ -96,6 +99,7 @@ pub(crate) struct BackendCheck {
     addresses: Addresses,
     orders: watch::Sender<Orders>,
     pub(crate) closed_ports: ClosedPorts,
+    loops: Loops,
     /// `None` while paused.
     task: Option<Task>,
 }
@@ -108,20 +112,22 @@ impl BackendCheck {
         number: usize,
         before: Option<Self>,
         lookups: &Lookups,
+        loops: &Loops,
         report: &Reporter,
     ) -> Self {
         let before = before.filter(|before| {
-            before.target.endpoint == target.endpoint && before.target.family == target.family
+            before.target.source == target.source && before.target.family == target.family
         });
         let addresses = match before {
             Some(before) => before.addresses,
-            None => Addresses::of(&target.endpoint, target.family, target.id, lookups, report),
+            None => Addresses::of(&target.source, target.family, target.id, lookups, report),
         };
         let mut check = Self {
             target: Arc::new(target),
             addresses,
             orders: watch::Sender::default(),
             closed_ports: ClosedPorts::default(),
+            loops: loops.clone(),
             task: None,
         };
         check.spawn(GROUP_DISTANCE * (number / GROUP_SIZE) as u32, report);
@@ -130,6 +136,10 @@ impl BackendCheck {
 
     pub(crate) fn check_now(&self) {
         self.orders.send_modify(|orders| orders.requests += 1);
+    }
+
+    pub(crate) fn set_registered(&self, addresses: BTreeSet<SocketAddr>) {
+        self.addresses.set_registered(addresses);
     }
 
     pub(crate) fn set_down(&self, down: Down) {
@@ -148,10 +158,11 @@ impl BackendCheck {
     fn spawn(&mut self, delay: Duration, report: &Reporter) {
         let check = AddressCheck {
             target: Arc::clone(&self.target),
-            address: self.target.endpoint.known(),
+            address: self.target.source.known(),
             known: self.addresses.known.clone(),
             orders: self.orders.subscribe(),
             closed_ports: self.closed_ports.clone(),
+            loops: self.loops.clone(),
             report: Arc::clone(report),
             first_at: Instant::now() + delay,
         };
@@ -162,29 +173,29 @@ impl BackendCheck {
     }
 }
 
-/// Runs a task for each address of a name.
+/// Runs a task for each address of a name or a group.
 async fn check_all_addresses(mut check: AddressCheck) {
     let mut tasks = BTreeMap::new();
     loop {
         let known = check.known.borrow_and_update().clone().unwrap_or_default();
         let mut addresses: BTreeSet<Option<SocketAddr>> = known.into_iter().map(Some).collect();
-        if addresses.is_empty() {
+        if addresses.is_empty() && check.target.source.is_name() {
             addresses.insert(None);
         }
         tasks.retain(|address, _| addresses.contains(address));
-        for address in addresses {
-            tasks.entry(address).or_insert_with(|| {
-                Task::spawn(
-                    AddressCheck {
-                        address,
-                        ..check.clone()
-                    }
-                    .run_repeatedly(),
-                )
-            });
+        addresses.retain(|address| !tasks.contains_key(address));
+        let first_at = check.first_at.max(Instant::now());
+        for (number, address) in addresses.into_iter().enumerate() {
+            let check = AddressCheck {
+                address,
+                first_at: first_at + GROUP_DISTANCE * (number / GROUP_SIZE) as u32,
+                ..check.clone()
+            };
+            tasks.insert(address, Task::spawn(check.run_repeatedly()));
         }
+        // A list from the file never changes.
         if check.known.changed().await.is_err() {
-            return;
+            return std::future::pending().await;
         }
     }
 }
@@ -198,6 +209,7 @@ struct AddressCheck {
     known: watch::Receiver<Known>,
     orders: watch::Receiver<Orders>,
     closed_ports: ClosedPorts,
+    loops: Loops,
     report: Reporter,
     first_at: Instant,
 }
@@ -314,6 +326,9 @@ impl AddressCheck {
 
     async fn run(&mut self, drain_status: Option<u16>) -> Result<Passed, CheckFailure> {
         if let Some(address) = self.address {
+            if self.loops.contains(self.target.service, address) {
+                return Err(CheckFailure::Loop);
+            }
             self.closed_ports.check(address).await?;
         }
         let timeout = self.target.check.timeout;
@@ -348,7 +363,10 @@ impl CheckedBackend {
                 Probe {
                     check,
                     address,
-                    host: &self.endpoint.host(),
+                    host: &self
+                        .source
+                        .host()
+                        .unwrap_or_else(|| address.ip().to_string()),
                     timeout: check.timeout,
                     drain_status,
                 }

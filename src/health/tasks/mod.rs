@@ -3,6 +3,7 @@
 pub(super) mod backends;
 pub(super) mod closed_udp_ports;
 pub(super) mod lookups;
+pub(super) mod loops;
 pub(super) mod name_servers;
 pub(super) mod names;
 pub(super) mod notify;

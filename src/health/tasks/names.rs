@@ -12,11 +12,11 @@ use tokio::sync::watch;
 use super::lookups::{Lookups, Query, Subscriptions};
 use super::name_servers::ServiceRecord;
 use super::{HealthReport, Reporter, Task};
-use chinthe_config::{Endpoint, Family};
-use chinthe_model::{BackendId, ResolvedAddress};
+use chinthe_config::{AddressSource, Endpoint, Family};
+use chinthe_model::{BackendId, MAX_GROUP_ADDRESSES, ResolvedAddress};
 
 /// A backend uses no more addresses than this.
-const MAX_ADDRESSES: usize = 64;
+const MAX_ADDRESSES: usize = MAX_GROUP_ADDRESSES;
 /// More than [`MAX_ADDRESSES`], because the host of an SRV record may have no address.
 const MAX_RECORDS: usize = 2 * MAX_ADDRESSES;
 
@@ -48,21 +48,39 @@ pub(crate) struct Addresses {
     pub(crate) known: watch::Receiver<Known>,
     /// `None` if the configuration has the address.
     _lookups: Option<Task>,
+    /// For a backend with `register`.
+    registered: Option<watch::Sender<Known>>,
 }
 
 impl Addresses {
+    pub(crate) fn set_registered(&self, addresses: BTreeSet<SocketAddr>) {
+        if let Some(registered) = &self.registered {
+            registered.send_replace(Some(addresses));
+        }
+    }
+
     pub(crate) fn of(
-        endpoint: &Endpoint,
+        source: &AddressSource,
         family: Family,
         backend: BackendId,
         lookups: &Lookups,
         report: &Reporter,
     ) -> Self {
+        let AddressSource::Host(endpoint) = source else {
+            let (sender, known) = watch::channel(Some(source.written().iter().copied().collect()));
+            let registered = matches!(source, AddressSource::Registered(_)).then_some(sender);
+            return Self {
+                known,
+                _lookups: None,
+                registered,
+            };
+        };
         let name = match endpoint {
             Endpoint::Address(_) => {
                 return Self {
                     known: NO_LOOKUPS.clone(),
                     _lookups: None,
+                    registered: None,
                 };
             }
             Endpoint::Name(host, port) => Name::of_host(host, *port),
@@ -81,16 +99,20 @@ impl Addresses {
         Self {
             known,
             _lookups: Some(Task::spawn(lookups)),
+            registered: None,
         }
     }
 }
 
 /// The addresses that a backend has now; none if the lookup fails.
 pub(crate) async fn look_up_once(
-    endpoint: &Endpoint,
+    source: &AddressSource,
     family: Family,
     lookups: &Lookups,
 ) -> Vec<SocketAddr> {
+    let AddressSource::Host(endpoint) = source else {
+        return source.written().to_vec();
+    };
     let mut name = match endpoint {
         Endpoint::Address(address) => return vec![*address],
         Endpoint::Name(host, port) => Name::of_host(host, *port),

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::{HealthReport, Reporter};
 use crate::commands;
-use chinthe_config::{Vip, duration_text};
+use chinthe_config::{Confidential, Vip, duration_text};
 use chinthe_model::timing::OUTDATED_NOTIFY_TIME;
 use chinthe_model::{Cause, CommandFailure, Transition, VipState};
 
@@ -57,7 +57,7 @@ pub struct NotifyFailure {
     /// The commands that have failed.
     pub commands: Commands,
     /// Why the first of them has failed.
-    pub reason: String,
+    pub reason: Confidential,
 }
 
 impl StateChange {
@@ -123,23 +123,24 @@ impl StateChange {
         })
     }
 
-    async fn run(&self, command: &[String], arguments: &[String]) -> Option<String> {
+    async fn run(&self, command: &[String], arguments: &[String]) -> Option<Confidential> {
         let program = command.first()?;
         let limit = self.vip.notify.timeout;
-        let reason = match commands::run(&[command, arguments].concat(), &self.environment(), limit)
+        let command = [command, arguments].concat();
+        let mut failure = commands::run(&command, &self.environment(), limit)
             .await
-            .err()?
-        {
-            CommandFailure::Timeout(output) => {
-                format!(
-                    "killed after {} (`notify_timeout`){output}",
-                    duration_text(limit)
-                )
-            }
+            .err()?;
+        let describe = |failure: &CommandFailure| match failure {
+            CommandFailure::Timeout(output) => format!(
+                "killed after {} (`notify_timeout`){output}",
+                duration_text(limit)
+            ),
             CommandFailure::Resources => "no process, file descriptor or memory is left".to_owned(),
             failure => failure.to_string(),
         };
-        Some(format!("`{program}`: {reason}"))
+        let full = format!("`{program}`: {}", describe(&failure));
+        failure.conceal();
+        Some(Confidential::new(full, describe(&failure)))
     }
 }
 
@@ -184,7 +185,8 @@ async fn run_until_idle(mut changes: watch::Receiver<Arc<StateChange>>, report: 
         let failure = tokio::select! {
             failure = &mut commands => failure,
             _ = next.changed() => timeout(OUTDATED_NOTIFY_TIME, commands).await.unwrap_or_else(|_| {
-                Some(NotifyFailure { commands: change.commands, reason: "killed, because the state has changed again".to_owned() })
+                let reason = "killed, because the state has changed again";
+                Some(NotifyFailure { commands: change.commands, reason: Confidential::new(reason, reason) })
             }),
         };
         report(HealthReport::Notified {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::Reply;
 use super::channel::{Channel, Received};
 use super::files::from_memory_file;
-use chinthe_config::{Config, Endpoint, Forward, Route, ServedPorts, SharedPort};
+use chinthe_config::{AddressSource, Config, Endpoint, Forward, Route, ServedPorts, SharedPort};
 
 /// One entry of the allowlist for the guard and forwarder processes: an address, interface, route
 /// or port that a configuration names, and that they may therefore put into the kernel. Don't
@@ -93,18 +93,20 @@ impl Scope {
             if service.forward == Forward::Kernel {
                 for &listen in &service.listen {
                     self.0.insert(ScopeEntry::Forwarded(listen));
-                    self.0.extend(
-                        service
-                            .backends
-                            .iter()
-                            .map(|backend| match backend.address {
-                                Endpoint::Address(address) => ScopeEntry::Backend(listen, address),
-                                Endpoint::Name(_, port) => {
-                                    ScopeEntry::DnsBackend(listen, Some(port))
-                                }
-                                Endpoint::Service(_) => ScopeEntry::DnsBackend(listen, None),
-                            }),
-                    );
+                    for backend in &service.backends {
+                        let written = backend.address.written().iter();
+                        self.0
+                            .extend(written.map(|address| ScopeEntry::Backend(listen, *address)));
+                        self.0.extend(match backend.address {
+                            AddressSource::Host(Endpoint::Name(_, port)) => {
+                                Some(ScopeEntry::DnsBackend(listen, Some(port)))
+                            }
+                            AddressSource::Host(Endpoint::Service(_)) => {
+                                Some(ScopeEntry::DnsBackend(listen, None))
+                            }
+                            _ => None,
+                        });
+                    }
                 }
             }
         }

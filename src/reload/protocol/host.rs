@@ -90,7 +90,7 @@ pub enum Output<F, A> {
     /// coordinator, and use them for their answers.
     AcceptSecrets(F),
     /// Show this error of the files on disk in the status, or none any more.
-    ShowFileError(Option<String>),
+    ShowFileError(Option<chinthe_config::Confidential>),
     /// This node's command ends with this step. The next one may start.
     Conclude(Conclusion<F>),
 }

@@ -190,7 +190,7 @@ impl<F: Clone, A> Reloader<F, A> {
 
     /// Takes the `error` with which `chinthe apply` has refused the files on this node's disk.
     pub fn handle_refusal_by_apply(&mut self, error: &str, now: Time) {
-        self.watch.remember(None, error);
+        self.watch.remember(None, error.into());
         self.watch.start(now);
     }
 
@@ -226,7 +226,7 @@ impl<F: Clone, A> Reloader<F, A> {
         match error {
             Some(TrialError::NoStart(digest, error)) => {
                 let digest = Some(digest.clone());
-                self.watch.remember(digest, error.first_message());
+                self.watch.remember(digest, error.cause());
             }
             _ => self.watch.forget(),
         }
@@ -270,7 +270,7 @@ impl<F: Clone, A> Reloader<F, A> {
             Step::Upgrade(verdict, warnings) => Conclusion::Upgrade(verdict, warnings),
             Step::Refuse(error) => Conclusion::Refuse(error),
             Step::RefuseAndRemember(digest, error) => {
-                self.watch.remember(Some(digest), error.first_message());
+                self.watch.remember(Some(digest), error.cause());
                 self.watch.start(now);
                 Conclusion::Refuse(error)
             }

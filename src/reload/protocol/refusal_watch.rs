@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use super::host::{Candidate, TrialError};
+use chinthe_config::Confidential;
 use chinthe_model::Time;
 
 /// How often refused files are tried again.
@@ -34,7 +35,7 @@ enum State {
 struct Refusal {
     /// `None` until the next trial, if `apply` has refused the files on disk.
     digest: Option<String>,
-    error: String,
+    error: Confidential,
 }
 
 impl RefusalWatch {
@@ -44,8 +45,7 @@ impl RefusalWatch {
         }
     }
 
-    pub(super) fn remember(&mut self, digest: Option<String>, error: &str) {
-        let error = error.to_owned();
+    pub(super) fn remember(&mut self, digest: Option<String>, error: Confidential) {
         self.remembered = Some(Refusal { digest, error });
     }
 
@@ -74,12 +74,12 @@ impl RefusalWatch {
         &mut self,
         result: Result<Candidate, TrialError>,
         now: Time,
-    ) -> Option<String> {
+    ) -> Option<Confidential> {
         let error = match result {
             Ok(candidate) => self.remembered_error_of(&candidate),
             Err(error) => {
                 self.remembered.take_if(|refusal| refusal.digest.is_none());
-                Some(error.into_report().first_message().to_owned())
+                Some(error.into_report().cause())
             }
         };
         match error {
@@ -93,7 +93,7 @@ impl RefusalWatch {
         self.state = State::Due(now + INTERVAL);
     }
 
-    fn remembered_error_of(&mut self, candidate: &Candidate) -> Option<String> {
+    fn remembered_error_of(&mut self, candidate: &Candidate) -> Option<Confidential> {
         let on_disk = &candidate.checked.digest;
         let refusal = self.remembered.as_mut()?;
         let refused = refusal.digest.get_or_insert_with(|| on_disk.clone());

@@ -165,7 +165,7 @@ fn a_refusal_by_apply_is_shown_until_the_file_on_disk_changes() {
         machine.handle_timeout(now);
         machine.handle_trial(trial, now);
         match outputs(&mut machine).pop() {
-            Some(Output::ShowFileError(error)) => error,
+            Some(Output::ShowFileError(error)) => error.map(|error| error.to_string()),
             other => panic!("{other:?}"),
         }
     };

@@ -40,6 +40,9 @@ pub struct Baseline {
     /// The backends whose weight an operator has set, with their configured weights.
     #[serde(default)]
     pub weighted: BTreeMap<BackendId, u16>,
+    /// The healthy addresses of each backend with `register` that has any.
+    #[serde(default)]
+    pub registered: BTreeMap<BackendId, Vec<std::net::SocketAddr>>,
     /// The current result of each `[[check]]`. A check that reads a file also has the number in
     /// that file, if there is one.
     pub checks: Vec<(CheckId, Verdict, Option<i16>)>,
@@ -223,6 +226,7 @@ impl Baseline {
             backends: Vec::new(),
             overridden: Vec::new(),
             weighted: BTreeMap::new(),
+            registered: BTreeMap::new(),
             checks: Vec::new(),
             vips: vips.collect(),
             member_macs: BTreeSet::new(),

@@ -1,5 +1,5 @@
-//! What each client may do. Operators are the users of the Unix socket, and TCP clients with the
-//! token. Only they may change something, list the connections, or read the output of commands.
+//! What each request may do and see. [`Visitor::permit`] decides that for all listeners, and
+//! `config/guide/security.md` has its table.
 
 use std::fs::File;
 use std::io;
@@ -7,13 +7,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use hyper::header::{self, HeaderValue};
-use hyper::{Request, StatusCode};
+use hyper::StatusCode;
+use hyper::header::{self, HeaderMap, HeaderValue};
+use schemars::JsonSchema;
+use serde::Serialize;
 
-use super::http::{Reply, parameter, problem, with_header};
-use super::overrides::parse_owner;
-use chinthe_config::{Access, Failure, Text};
-use chinthe_core::{Caller, Owner};
+use super::http::{Reply, closing, parameter, problem, with_header};
+use super::overrides::{OverrideRequest, parse_owner};
+use super::reader::Reader;
+use chinthe_config::{Access, Failure, Right, Rights, Text, Token};
+use chinthe_core::{Caller, OverrideTarget, Owner};
 
 /// The shortest admin token, in bytes. A shorter one could be guessed over the network.
 const MIN_TOKEN: usize = 16;
@@ -22,22 +25,6 @@ const MAX_TOKEN: usize = 1024;
 /// The permission bits that the token file must not have: write access for the group, and any
 /// access for other users. The group may read, so that operators can share the file.
 const FORBIDDEN_MODE: u32 = 0o027;
-
-/// The token for changes over TCP. Only its hash is stored. Comparing hashes takes the same time
-/// for every guess.
-#[derive(Debug, Clone)]
-pub struct Token(blake3::Hash);
-
-impl Token {
-    /// The token for a server, from the text of [`read_token`].
-    pub fn new(text: &str) -> Self {
-        Self(blake3::hash(text.as_bytes()))
-    }
-
-    fn matches(&self, presented: &[u8]) -> bool {
-        blake3::hash(presented) == self.0
-    }
-}
 
 /// Reads a token from `file`, without the white space around it. Errors name `path`.
 pub fn read_token(path: &Path, file: io::Result<File>) -> Result<String, Failure> {
@@ -60,25 +47,29 @@ pub fn read_token(path: &Path, file: io::Result<File>) -> Result<String, Failure
         ));
     }
     let content = Text::read(file, 2 * MAX_TOKEN).map_err(unreadable)?;
-    match content.text.trim() {
-        text if (MIN_TOKEN..=MAX_TOKEN).contains(&text.len())
-            && text.bytes().all(|byte| byte.is_ascii_graphic()) =>
-        {
-            Ok(text.to_owned())
-        }
-        _ => Err(Failure::new(
-            format!(
-                "the token file `{path}` must contain {MIN_TOKEN} to {MAX_TOKEN} printable ASCII characters without spaces"
-            ),
-            "create a new token: `head -c 32 /dev/urandom | base64`",
-        )),
+    parse_token(&content.text, &format!("the token file `{path}`"))
+}
+
+/// The token in `text`, without the white space around it. An error names its `source`.
+pub fn parse_token(text: &str, source: &str) -> Result<String, Failure> {
+    let text = text.trim();
+    if (MIN_TOKEN..=MAX_TOKEN).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_graphic())
+    {
+        return Ok(text.to_owned());
     }
+    Err(Failure::new(
+        format!(
+            "{source} must contain {MIN_TOKEN} to {MAX_TOKEN} printable ASCII characters without spaces"
+        ),
+        "use only the token, which is the first line of `chinthe token NAME`",
+    ))
 }
 
 /// The header in which a command sends the name of the user behind `sudo`, encoded as in a query.
 pub(super) const USER_HEADER: &str = "chinthe-user";
 
-/// A client that has an operator's rights.
+/// A client that the node has verified: by the socket, or by a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operator {
     /// For the log, such as `alice (user 0 over the socket)`.
@@ -98,15 +89,15 @@ pub(super) enum Transport {
 
 /// The requests that a listener accepts from a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Rights {
-    /// Those of this level, with or without the token.
+pub(super) enum ListenerLimit {
+    /// Those of this level, with or without a token.
     UpTo(Access),
-    /// All with the token, and otherwise those of `admin.node_access`.
+    /// All with a token, and otherwise those of `admin.node_access`.
     TokenOrNodeAccess,
 }
 
-impl Rights {
-    /// The rights of a client that has connected to `admin.listen`. That can be 0.0.0.0, which all
+impl ListenerLimit {
+    /// The limit for a client that has connected to `admin.listen`. That can be 0.0.0.0, which all
     /// clients of a VIP reach.
     pub(super) fn at_listen(from: IpAddr, to: IpAddr) -> Self {
         // A local client of an address of this machine has that address as its source.
@@ -118,19 +109,278 @@ impl Rights {
     }
 }
 
-/// Checks whether the client has an operator's rights. The error is the reply that refuses
-/// the request.
-pub(super) fn authorize<B>(
-    request: &Request<B>,
+/// What a request wants.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Action<'a> {
+    /// Metrics, scrape targets and the health endpoints.
+    Monitor,
+    /// Page, status, events, overrides, and the description of the API.
+    View,
+    /// The state with which `doctor` compares a file. Each request makes work for the control loop.
+    ViewBaseline,
+    /// The count of a backend's connections. Each request makes work for all nodes.
+    Count,
+    /// The clients or connections of one service, or of all that the visitor may see. Their addresses are
+    /// personal data, and all that an attacker needs to aim forged packets at a connection.
+    ListClients(Option<&'a str>),
+    /// A change whose body is not read yet.
+    Change,
+    Override(&'a OverrideRequest),
+    /// Reload, upgrade, `adopt` and `forget`.
+    Administer,
+}
+
+/// The sender of one request.
+#[derive(Debug)]
+pub(super) struct Visitor {
+    /// The error is the refusal for a request that needs an operator.
+    operator: Result<Operator, Denied>,
+    /// The token that it has sent.
+    pub(super) token: Option<Token>,
+    rights: Rights,
+    /// The highest level of requests that the listener accepts from it.
+    level: Access,
+    limit: ListenerLimit,
+    is_on_this_machine: bool,
+}
+
+/// The refusal of a request.
+#[derive(Debug, Clone)]
+pub(super) struct Denied(StatusCode, String);
+
+/// What the sender of the request may do at this listener.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Permissions {
+    /// The owner of its overrides, such as `token/pipeline`; `null` for an ordinary reader.
+    owner: Option<String>,
+    /// Each right that it has. `all` includes the others, which are then listed, too.
+    may: Vec<&'static str>,
+    /// The services to which all rights but `nodes` and `all` are limited; empty for no limit.
+    services: Vec<String>,
+}
+
+impl Visitor {
+    /// Fails if the request has a token that is none of the `tokens`.
+    pub(super) fn identify(
+        headers: &HeaderMap,
+        (transport, limit): (Transport, ListenerLimit),
+        node_access: Access,
+        tokens: &[Token],
+    ) -> Result<Self, Denied> {
+        let token = find_token(headers, tokens)?;
+        let operator = verify(headers, transport, token, !tokens.is_empty());
+        let rights = match (&operator, token) {
+            (Err(_), _) => Rights::default(),
+            (Ok(_), Some(token)) => token.rights.clone(),
+            (Ok(_), None) => Rights::all(),
+        };
+        Ok(Self {
+            level: match limit {
+                ListenerLimit::UpTo(level) => level,
+                ListenerLimit::TokenOrNodeAccess if operator.is_ok() => Access::Write,
+                ListenerLimit::TokenOrNodeAccess => node_access,
+            },
+            is_on_this_machine: match transport {
+                Transport::Tcp(from) | Transport::Tls(from) => {
+                    from.ip().to_canonical().is_loopback()
+                }
+                Transport::Socket(_) => true,
+            },
+            operator,
+            token: token.cloned(),
+            rights,
+            limit,
+        })
+    }
+
+    /// Decides whether the visitor may do this. Its [`reader`](Self::reader) then limits the reply.
+    pub(super) fn permit(&self, action: Action<'_>) -> Result<(), Denied> {
+        let needed = match action {
+            Action::Monitor => Access::Metrics,
+            Action::View | Action::ViewBaseline | Action::Count | Action::ListClients(_) => {
+                Access::Read
+            }
+            Action::Change | Action::Override(_) | Action::Administer => Access::Write,
+        };
+        if needed > self.level {
+            return Err(match (self.limit, &self.operator) {
+                (ListenerLimit::TokenOrNodeAccess, Err(denied)) if needed == Access::Write => {
+                    denied.clone()
+                }
+                (ListenerLimit::TokenOrNodeAccess, _) => Denied::forbidden(
+                    "other machines need a token for this request, or `node_access = \"read\"` in `[admin]`",
+                ),
+                (ListenerLimit::UpTo(_), _) => {
+                    Denied::forbidden("`admin.node_access` doesn't allow this request on this port")
+                }
+            });
+        }
+        match action {
+            Action::Monitor | Action::View => Ok(()),
+            Action::ViewBaseline if self.is_on_this_machine => Ok(()),
+            Action::ViewBaseline => Err(Denied::forbidden(
+                "only commands on the node itself can read this",
+            )),
+            Action::Count | Action::Change => self.operator().map(drop),
+            Action::ListClients(None) if self.rights.allow_somewhere(Right::Read) => Ok(()),
+            Action::ListClients(service) => self.require(Right::Read, service),
+            Action::Administer => self.require(Right::All, None),
+            Action::Override(request) => request.targets().try_for_each(|target| {
+                let right = match target {
+                    _ if request.force => Right::All,
+                    _ if request.is_registration() => Right::Register,
+                    OverrideTarget::Backend { .. }
+                    | OverrideTarget::Everywhere { .. }
+                    | OverrideTarget::Address { .. } => Right::Backends,
+                    OverrideTarget::Client { .. } => Right::Block,
+                    OverrideTarget::Node { .. } | OverrideTarget::Vip { .. } => Right::Nodes,
+                };
+                self.require(right, target.service())
+            }),
+        }
+    }
+
+    fn require(&self, right: Right, service: Option<&str>) -> Result<(), Denied> {
+        self.operator()?;
+        if self.rights.allow(right, service) {
+            return Ok(());
+        }
+        let name = self.token.as_ref().and_then(|token| token.name.as_deref());
+        let scope = match service {
+            _ if !self.rights.allow_somewhere(right) => String::new(),
+            Some(service) => format!(" for the service `{service}`"),
+            None => " for all services at once".to_owned(),
+        };
+        Err(Denied::forbidden(&format!(
+            "the token `{}` lacks the right `{}`{scope}",
+            name.unwrap_or_default(),
+            right.as_str()
+        )))
+    }
+
+    pub(super) fn operator(&self) -> Result<&Operator, Denied> {
+        self.operator.as_ref().map_err(Denied::clone)
+    }
+
+    pub(super) fn reader(&self) -> Reader {
+        Reader::new(self.rights.clone())
+    }
+
+    /// Whether the listener accepts changes from a client with a token.
+    pub(super) fn may_change_with_token(&self) -> bool {
+        matches!(
+            self.limit,
+            ListenerLimit::UpTo(Access::Write) | ListenerLimit::TokenOrNodeAccess
+        )
+    }
+
+    pub(super) fn permissions(&self) -> Permissions {
+        let has = |right: &Right| {
+            self.rights.allow_somewhere(*right)
+                && (*right == Right::Read || self.level == Access::Write)
+        };
+        let is_limited = !self.rights.allow(Right::All, None);
+        Permissions {
+            owner: self.operator().ok().map(|one| one.owner.to_string()),
+            may: Right::ALL
+                .into_iter()
+                .filter(has)
+                .map(Right::as_str)
+                .collect(),
+            services: if is_limited {
+                self.rights.services.clone()
+            } else {
+                Vec::new()
+            },
+        }
+    }
+}
+
+impl Denied {
+    fn forbidden(detail: &str) -> Self {
+        Self(StatusCode::FORBIDDEN, detail.into())
+    }
+
+    fn unauthorized(detail: &str) -> Self {
+        Self(StatusCode::UNAUTHORIZED, detail.into())
+    }
+}
+
+impl From<Denied> for Reply {
+    fn from(Denied(status, detail): Denied) -> Self {
+        let reply = closing(problem(status, &detail));
+        match status {
+            StatusCode::UNAUTHORIZED => with_header(reply, header::WWW_AUTHENTICATE, "Bearer"),
+            _ => reply,
+        }
+    }
+}
+
+/// Other schemes than `Bearer` are for a proxy in front of the server, and count as no token.
+fn find_token<'a>(headers: &HeaderMap, tokens: &'a [Token]) -> Result<Option<&'a Token>, Denied> {
+    let mut all = headers.get_all(header::AUTHORIZATION).iter();
+    let Some(presented) = all.find_map(|credentials| bearer(credentials.as_bytes())) else {
+        return Ok(None);
+    };
+    let hash = Token::hash(presented);
+    let token = tokens.iter().find(|token| token.sha256 == hash);
+    token.map(Some).ok_or_else(|| {
+        tracing::debug!("a request had a wrong token");
+        Denied::unauthorized(match tokens {
+            [] => {
+                "the token is wrong: this node has neither `[[admin.token]]` nor `admin.token_file`"
+            }
+            _ => "the token is wrong",
+        })
+    })
+}
+
+fn verify(
+    headers: &HeaderMap,
     transport: Transport,
     token: Option<&Token>,
-) -> Result<Operator, Box<Reply>> {
-    let (caller, proven) = check_rights(request, transport, token)?;
+    has_tokens: bool,
+) -> Result<Operator, Denied> {
+    // Refuse requests that a foreign web page makes through a browser (CSRF). Browsers send the
+    // page's origin; other programs don't.
+    let page = headers.get(header::ORIGIN);
+    if page.is_some_and(|page| !is_own_page(page, transport, headers.get(header::HOST))) {
+        return Err(Denied::forbidden(
+            "web pages of other origins cannot make this request",
+        ));
+    }
+    let from = match transport {
+        Transport::Socket(_) if is_from_browser_or_proxy(headers) => None,
+        Transport::Socket(Some(uid)) => Some(format!("user {uid} over the socket")),
+        Transport::Socket(None) => Some("unknown user over the socket".to_owned()),
+        Transport::Tcp(from) | Transport::Tls(from) => Some(from.ip().to_string()),
+    };
+    let (caller, proven) = match (token, from) {
+        (Some(token), from) => {
+            let from = from.as_deref().unwrap_or("a web page over the socket");
+            match &token.name {
+                Some(name) => (
+                    Caller::NamedToken(name.clone()),
+                    format!("token {name} from {from}"),
+                ),
+                None => (Caller::Token, format!("token from {from}")),
+            }
+        }
+        (None, Some(user)) if matches!(transport, Transport::Socket(_)) => (Caller::Socket, user),
+        (None, _) if has_tokens => {
+            return Err(Denied::unauthorized(
+                "a token is required: send `Authorization: Bearer TOKEN`",
+            ));
+        }
+        (None, _) => {
+            return Err(Denied::forbidden(
+                "this request is disabled over TCP: add an `[[admin.token]]` or set `admin.token_file`, or use the Unix socket \
+                 on the node itself",
+            ));
+        }
+    };
     // The name is only the client's claim, so the description also has what the node has verified.
-    let claimed = request
-        .headers()
-        .get(USER_HEADER)
-        .and_then(|name| name.to_str().ok());
+    let claimed = headers.get(USER_HEADER).and_then(|name| name.to_str().ok());
     let name = claimed.and_then(|name| parameter(&format!("name={name}"), "name"));
     let name = name.and_then(|name| parse_owner(&name).ok());
     let description = match &name {
@@ -147,51 +397,13 @@ pub(super) fn authorize<B>(
     })
 }
 
-/// Returns the verified caller, and its description.
-fn check_rights<B>(
-    request: &Request<B>,
-    transport: Transport,
-    token: Option<&Token>,
-) -> Result<(Caller, String), Box<Reply>> {
-    let forbidden = |detail| Box::new(problem(StatusCode::FORBIDDEN, detail));
-    // Refuse requests that a foreign web page makes through a browser (CSRF). Browsers send the
-    // page's origin; other programs don't.
-    let page = request.headers().get(header::ORIGIN);
-    if page.is_some_and(|page| !is_own_page(page, transport, request.headers().get(header::HOST))) {
-        return Err(forbidden(
-            "web pages of other origins cannot make this request",
-        ));
-    }
-    let from = match transport {
-        // A proxy can lead a browser to the socket, so a web page needs the token there, too.
-        Transport::Socket(_) if page.is_some() => "a web page over the socket".to_owned(),
-        Transport::Socket(Some(uid)) => {
-            return Ok((Caller::Socket, format!("user {uid} over the socket")));
-        }
-        Transport::Socket(None) => {
-            return Ok((Caller::Socket, "unknown user over the socket".to_owned()));
-        }
-        Transport::Tcp(from) | Transport::Tls(from) => from.ip().to_string(),
-    };
-    let disabled = "this request is disabled over TCP: set `admin.token_file` on this node and reload it, or use the Unix socket \
-                    on the node itself";
-    let token = token.ok_or_else(|| forbidden(disabled))?;
-    let Some(presented) = request.headers().get(header::AUTHORIZATION) else {
-        return Err(Box::new(unauthorized(
-            "a token is required: send `Authorization: Bearer TOKEN`",
-        )));
-    };
-    if bearer(presented.as_bytes()).is_some_and(|presented| token.matches(presented)) {
-        Ok((Caller::Token, format!("token from {from}")))
-    } else {
-        tracing::debug!(%from, "a request had a wrong token");
-        Err(Box::new(unauthorized("the token is wrong")))
-    }
-}
-
-fn unauthorized(detail: &str) -> Reply {
-    let reply = problem(StatusCode::UNAUTHORIZED, detail);
-    with_header(reply, header::WWW_AUTHENTICATE, "Bearer")
+/// A proxy can lead anyone to the socket, so such a request needs a token there, too.
+fn is_from_browser_or_proxy(headers: &HeaderMap) -> bool {
+    headers.iter().any(|(name, value)| match name.as_str() {
+        "origin" | "forwarded" | "x-forwarded-for" => true,
+        "user-agent" => value.as_bytes().starts_with(b"Mozilla"),
+        name => name.starts_with("sec-fetch-"),
+    })
 }
 
 /// Whether the `Origin` of a browser's request is this server. This alone is no authentication,
@@ -205,12 +417,12 @@ fn is_own_page(origin: &HeaderValue, transport: Transport, host: Option<&HeaderV
     origin.is_some() && origin == host.map(HeaderValue::as_bytes)
 }
 
-/// The token of `Bearer TOKEN` (RFC 6750, section 2.1). The scheme is case-insensitive.
+/// The token of `Bearer TOKEN` (RFC 6750, section 2.1). The scheme is case-insensitive. The token is
+/// empty if a script's variable was not set.
 fn bearer(credentials: &[u8]) -> Option<&[u8]> {
-    let (scheme, token) = credentials.split_at_checked("Bearer ".len())?;
-    scheme
-        .eq_ignore_ascii_case(b"Bearer ")
-        .then(|| token.trim_ascii())
+    let (scheme, token) = credentials.split_at_checked("Bearer".len())?;
+    let is_bearer = scheme.eq_ignore_ascii_case(b"Bearer") && matches!(token, [] | [b' ', ..]);
+    is_bearer.then(|| token.trim_ascii())
 }
 
 #[cfg(test)]
@@ -227,8 +439,8 @@ mod tests {
             std::env::temp_dir().join(format!("chinthe-token-{name}-{}", std::process::id()));
         fs::write(&path, text).expect("a temporary file can be written");
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("the file is ours");
-        let token =
-            read_token(&path, chinthe_config::files::open(&path)).map(|text| Token::new(&text));
+        let token = read_token(&path, chinthe_config::files::open(&path))
+            .map(|text| Token::with_all_rights(&text));
         fs::remove_file(&path).expect("the file exists");
         token
     }
@@ -236,7 +448,7 @@ mod tests {
     #[test]
     fn white_space_around_a_token_is_ignored_and_only_the_whole_token_matches() {
         let token = read("plain", &format!(" {TOKEN}\n"), 0o640).expect("the token is valid");
-        assert!(token.matches(TOKEN.as_bytes()));
+        assert_eq!(token.sha256, Token::hash(TOKEN.as_bytes()));
         for other in [
             "",
             "0",
@@ -244,7 +456,7 @@ mod tests {
             &format!("{TOKEN}0"),
             &format!("{TOKEN}\n"),
         ] {
-            assert!(!token.matches(other.as_bytes()), "{other:?}");
+            assert_ne!(token.sha256, Token::hash(other.as_bytes()), "{other:?}");
         }
     }
 
@@ -297,8 +509,12 @@ mod tests {
             ("::ffff:192.0.2.9", "::ffff:192.0.2.1", false),
         ] {
             let [from, to] = [from, to].map(|ip| ip.parse().expect("an address"));
-            let rights = Rights::at_listen(from, to);
-            assert_eq!(rights == Rights::UpTo(Access::Write), is_local, "{from}");
+            let limit = ListenerLimit::at_listen(from, to);
+            assert_eq!(
+                limit == ListenerLimit::UpTo(Access::Write),
+                is_local,
+                "{from}"
+            );
         }
     }
 
@@ -306,9 +522,9 @@ mod tests {
     fn the_token_follows_the_bearer_scheme() {
         assert_eq!(bearer(b"Bearer abc"), Some(&b"abc"[..]));
         assert_eq!(bearer(b"bearer  abc "), Some(&b"abc"[..]));
+        assert_eq!(bearer(b"Bearer"), Some(&b""[..]));
         for other in [
             &b""[..],
-            b"Bearer",
             b"Basic abc",
             b"abc",
             b"Bearer\tabc",

@@ -6,6 +6,8 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use http_body_util::{BodyExt, Full, Limited};
@@ -22,16 +24,19 @@ use tokio::time::timeout;
 
 use super::access::USER_HEADER;
 use super::daemon::ReloadScope;
-use super::daemon::{AdoptRequest, Reloaded};
+use super::daemon::{AdoptRequest, QUESTION_TIMEOUT, Reloaded};
 use super::events::{EventList, StoredEvent};
 use super::http::{encode, problem_detail};
 use super::overrides::{OverrideReply, OverrideRequest};
-use super::{operator_api, tls};
+use super::{operator_api, tls, waiting};
+use crate::status::backend_goal::Usage;
 use crate::status::{ClientFilter, ClientList, ConnectionList, ProblemText, Status};
 use chinthe_config::{ErrorReport, Failure};
 
 /// The timeout for one request with its complete reply. A healthy node needs milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// With several nodes, the next one is tried if one doesn't answer within this time.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The client's timeout for a reload or an upgrade. It is longer than the node's own, so that the
 /// node can still reply.
 const RELOAD_TIMEOUT: Duration = operator_api::RELOAD_TIMEOUT.saturating_add(REQUEST_TIMEOUT);
@@ -130,15 +135,75 @@ pub struct AdminServer {
     pub address: ServerAddress,
     /// The token that each request carries.
     pub token: Option<String>,
+    /// The servers of other nodes, which are tried in turn if `address` doesn't answer.
+    spares: Vec<ServerAddress>,
+    /// Which of all addresses has answered last. The next request begins there.
+    answered: Arc<AtomicUsize>,
+}
+
+impl AdminServer {
+    /// The server at `address`, or else the first of the `spares` that answers.
+    pub fn new(address: ServerAddress, spares: Vec<ServerAddress>, token: Option<String>) -> Self {
+        Self {
+            address,
+            token,
+            spares,
+            answered: Arc::default(),
+        }
+    }
+
+    /// Calls `send` with the first server whose control loop runs. If that one fails without a reply, only a
+    /// request that `is_repeatable` goes on to the next.
+    fn in_turn<T>(
+        &self,
+        is_repeatable: bool,
+        mut send: impl FnMut(&Self) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        if self.spares.is_empty() {
+            return send(self);
+        }
+        let all: Vec<_> = std::iter::once(&self.address).chain(&self.spares).collect();
+        let first = self.answered.load(Ordering::Relaxed);
+        let mut causes = Vec::new();
+        for position in (first..all.len()).chain(0..first) {
+            let server = Self::new(all[position].clone(), Vec::new(), self.token.clone());
+            let probe = request(
+                PROBE_TIMEOUT,
+                &server,
+                Request::get("/livez"),
+                String::new(),
+            );
+            if let Err(error) = probe
+                && !matches!(
+                    error,
+                    ClientError::Refused {
+                        status: StatusCode::UNAUTHORIZED,
+                        ..
+                    }
+                )
+            {
+                causes.push(error.to_string());
+                continue;
+            }
+            match send(&server) {
+                Err(ClientError::Failed(cause) | ClientError::Dropped(cause)) if is_repeatable => {
+                    causes.push(cause.message);
+                }
+                result => {
+                    self.answered.store(position, Ordering::Relaxed);
+                    return result;
+                }
+            }
+        }
+        let hint = "check that chinthe runs there, and that its `admin.node_port` is reachable from this host";
+        Err(Failure::new(format!("no node has answered: {}", causes.join("; ")), hint).into())
+    }
 }
 
 /// The server at this address, without a token.
 impl From<ServerAddress> for AdminServer {
     fn from(address: ServerAddress) -> Self {
-        Self {
-            address,
-            token: None,
-        }
+        Self::new(address, Vec::new(), None)
     }
 }
 
@@ -188,9 +253,14 @@ impl From<ClientError> for ErrorReport {
                 "the node may run another version of chinthe"
             }
             ClientError::Refused { status, .. } => match status {
-                StatusCode::UNAUTHORIZED => "give the file with the token: `--token-file FILE`",
+                StatusCode::UNAUTHORIZED => {
+                    "give the file with the token: `--token-file FILE`, or the token itself in CHINTHE_TOKEN"
+                }
+                StatusCode::UNPROCESSABLE_ENTITY => {
+                    "nothing has changed; `register` of the backend has the addresses that it can have"
+                }
                 StatusCode::FORBIDDEN => {
-                    "run this command on the node itself: no token is needed there"
+                    "run this command on the node itself: no token is needed there. `may` of an `[[admin.token]]` has its rights"
                 }
                 StatusCode::CONFLICT => {
                     "nothing has changed; `--force` overrides the refusal, except that of a move. For a move or the drain of a node, `chinthe explain VIP` compares the nodes"
@@ -235,6 +305,13 @@ pub fn fetch_status_of(target: &AdminServer, name: &str) -> Result<Status, Clien
         target,
         &get(target, &format!("/api/v1/status?backend={backend}"))?,
     )
+}
+
+/// Counts the connections of all nodes to `SERVICE/BACKEND` or `SERVICE/BACKEND/ADDRESS`. Blocks for up to 17 s.
+pub fn fetch_usage(target: &AdminServer, name: &str) -> Result<Usage, ClientError> {
+    let limit = waiting::COUNT_TIMEOUT + QUESTION_TIMEOUT + REQUEST_TIMEOUT;
+    let path = format!("/api/v1/usage?backend={}", encode(name));
+    parse(target, &get_within(limit, target, &path)?)
 }
 
 /// Gets the state with which the trial of a file compares it. Blocks for up to 5 s.
@@ -315,7 +392,7 @@ pub fn set_override(
     order: &OverrideRequest,
 ) -> Result<OverrideReply, ClientError> {
     let timeout = operator_api::LONGEST_OVERRIDE + REQUEST_TIMEOUT;
-    let reply = repeat_if_dropped(|| {
+    let reply = repeat_if_dropped(target, |target| {
         let post = Request::post("/api/v1/administration")
             .header(header::CONTENT_TYPE, "application/json");
         request(timeout, target, post, order.to_json())
@@ -371,7 +448,9 @@ fn request_change<T: DeserializeOwned>(
     target: &AdminServer,
     path: &str,
 ) -> Result<T, ClientError> {
-    match request(limit, target, Request::post(path), String::new()) {
+    match target.in_turn(false, |one| {
+        request(limit, one, Request::post(path), String::new())
+    }) {
         Err(ClientError::Refused {
             status: StatusCode::UNPROCESSABLE_ENTITY,
             detail,
@@ -384,6 +463,14 @@ fn request_change<T: DeserializeOwned>(
 /// Follows a node's event stream, and passes each event with an id above `after` to `handle`.
 /// Blocks until `handle` returns `Break`, or the stream fails.
 pub fn follow_events(
+    target: &AdminServer,
+    after: u64,
+    mut handle: impl FnMut(StoredEvent) -> ControlFlow<()>,
+) -> Result<(), ClientError> {
+    target.in_turn(false, |one| follow_events_of(one, after, &mut handle))
+}
+
+fn follow_events_of(
     target: &AdminServer,
     after: u64,
     mut handle: impl FnMut(StoredEvent) -> ControlFlow<()>,
@@ -446,12 +533,25 @@ fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, Clien
 }
 
 fn get(target: &AdminServer, path: &str) -> Result<String, ClientError> {
-    repeat_if_dropped(|| request(REQUEST_TIMEOUT, target, Request::get(path), String::new()))
+    get_within(REQUEST_TIMEOUT, target, path)
+}
+
+fn get_within(limit: Duration, target: &AdminServer, path: &str) -> Result<String, ClientError> {
+    repeat_if_dropped(target, |one| {
+        request(limit, one, Request::get(path), String::new())
+    })
 }
 
 /// Sends a request that is safe to repeat. In an upgrade, the new daemon gets the one that the old daemon
 /// has dropped, because both have the same listeners.
 fn repeat_if_dropped(
+    target: &AdminServer,
+    send: impl Fn(&AdminServer) -> Result<String, ClientError>,
+) -> Result<String, ClientError> {
+    target.in_turn(true, |one| repeat_at_one_node(|| send(one)))
+}
+
+fn repeat_at_one_node(
     send: impl Fn() -> Result<String, ClientError>,
 ) -> Result<String, ClientError> {
     const REPETITIONS: usize = 3;

@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::access::{Rights, Token, Transport};
+use super::access::{ListenerLimit, Transport};
 use super::daemon::{Daemon, RequestCounts};
 use super::events::EventLog;
 use super::host_names::HostNames;
@@ -18,7 +18,7 @@ use super::host_names::HostNames;
 /// Everything that an endpoint needs for its reply.
 pub(super) struct Context {
     pub(super) daemon: Box<dyn Daemon>,
-    pub(super) token: Option<Token>,
+
     pub(super) names: HostNames,
     pub(super) events: EventLog,
     pub(super) requests: RequestCounter,
@@ -28,7 +28,7 @@ pub(super) struct Context {
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) transport: Transport,
-    pub(super) rights: Rights,
+    pub(super) limit: ListenerLimit,
     /// Limits how many clients of the same listener can follow the event stream at once.
     pub(super) subscribers: Arc<Semaphore>,
     /// When the client last sent a request or took an event.

@@ -3,16 +3,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
-use super::access::{Operator, Token};
+use super::access::Operator;
 use super::events::EventLog;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideReply, OverrideRequest};
+use crate::status::schemas::Warning;
 use crate::status::{ClientFilter, ClientList, ConnectionList, Member, Status, Summary};
 use crate::telemetry::MetricsFormat;
-use chinthe_config::{Access, ErrorReport};
+use chinthe_config::{Access, ErrorReport, Token};
 
 /// The daemon as the admin server uses it. The methods run on the server's thread and must not
 /// block. If the daemon is too busy for a change, it drops the sender of the result. `operator`
@@ -43,6 +45,11 @@ pub trait Daemon {
     fn node_access(&self) -> Access {
         Access::Metrics
     }
+    /// The tokens of the running configuration.
+    fn tokens(&self) -> Vec<Token> {
+        Vec::new()
+    }
+
     /// The body of `/metrics`, in pieces. `requests` are the server's own counts.
     fn metrics(&self, format: MetricsFormat, requests: RequestCounts) -> Vec<String>;
     /// The open connections of all nodes.
@@ -69,7 +76,8 @@ pub trait Daemon {
     /// reports that until the file changes.
     fn record_refusal(&self, _error: String) {}
     /// The state with which `doctor` and `apply` compare a file. Its format can change with each version.
-    fn baseline(&self) -> oneshot::Receiver<String> {
+    /// It has the addresses of clients only `with_clients`.
+    fn baseline(&self, _with_clients: bool) -> oneshot::Receiver<String> {
         oneshot::channel().1
     }
     /// Replaces the daemon by the installed binary. With `if_new`, it only reloads if that binary
@@ -94,14 +102,19 @@ pub trait Daemon {
     fn dropped_events(&self) -> u64;
 }
 
+/// Waits for a fresh snapshot. If the control loop doesn't reply in time, the last one is shown, with its age.
+pub(super) async fn refresh(daemon: &dyn Daemon) {
+    const TIMEOUT: Duration = Duration::from_millis(100);
+    let _ = tokio::time::timeout(TIMEOUT, daemon.refresh()).await;
+}
+
 /// What the server shows and passes on.
 pub struct Sources {
     /// The daemon.
     pub daemon: Box<dyn Daemon + Send>,
     /// The latest events.
     pub events: EventLog,
-    /// Required for changes over TCP. Without a token, TCP clients can only read.
-    pub token: Option<Token>,
+
     /// The host names of this node. Requests over TCP with another `Host` are refused.
     pub names: HostNames,
 }
@@ -137,6 +150,9 @@ pub enum OverrideRefused {
     /// text says which.
     #[error("{0}")]
     UnknownTarget(String),
+    /// The backend can't have this address. The text says why.
+    #[error("{0}")]
+    NotAdmitted(String),
     /// The cluster takes no more overrides of backends.
     #[error(
         "the cluster has the maximum number of overrides, {}; end one, for example with `chinthe ready`, or make the change in the configuration file",
@@ -191,7 +207,7 @@ pub enum ReloadScope {
 }
 
 /// The result of a successful reload.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reloaded {
     /// The digest of the new configuration, as in the status.
     pub config: String,
@@ -207,6 +223,7 @@ pub struct Reloaded {
     pub other_admin_listeners: Vec<String>,
     /// The warnings about the new file, each with a hint.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "Vec<Warning>")]
     pub warnings: Vec<chinthe_config::Failure>,
 }
 

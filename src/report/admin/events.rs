@@ -15,6 +15,7 @@ use futures_util::Stream;
 use futures_util::stream::unfold;
 use hyper::body::{Bytes, Frame};
 use jiff::SignedDuration;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -33,7 +34,7 @@ const LATEST_BLOCKS: usize = 5;
 const RETRY_MS: u32 = 1000;
 
 /// An event in JSON.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct StoredEvent {
     /// The event's time in microseconds since the Unix epoch, or more if a later event has arrived
     /// before it. So ids ascend in the order of arrival, even across restarts.
@@ -44,7 +45,7 @@ pub struct StoredEvent {
 }
 
 /// The document of `/api/v1/events`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct EventList {
     /// The node that has answered. The times of all events are on its clock.
     pub node: String,
@@ -295,7 +296,7 @@ mod tests {
     fn the_number_of_subscribers_is_limited_until_one_leaves() {
         let log = EventLog::default();
         let subscribers = Arc::new(Semaphore::new(MAX_SUBSCRIBERS));
-        let subscribe = || log.subscribe(0, Reader::Other, &subscribers);
+        let subscribe = || log.subscribe(0, Reader::default(), &subscribers);
         let mut all: Vec<_> = (0..MAX_SUBSCRIBERS)
             .map(|_| subscribe().expect("a free place"))
             .collect();

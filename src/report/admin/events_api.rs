@@ -3,9 +3,11 @@
 use std::num::ParseIntError;
 use std::rc::Rc;
 
+use futures_util::StreamExt;
 use http_body_util::StreamBody;
 use hyper::{Request, StatusCode, header};
 
+use super::access::Visitor;
 use super::context::{Client, Context};
 use super::events::{EventList, StoredEvent};
 use super::http::{Reply, header_items, is_media_type, json, parameter, problem, streamed};
@@ -26,7 +28,7 @@ pub(super) fn wants_stream<B>(request: &Request<B>) -> bool {
 
 /// Replies with all stored events in the order of time, or with `after=ID` only those that have
 /// arrived later.
-pub(super) fn list(query: &str, reader: Reader, context: &Context) -> Reply {
+pub(super) fn list(query: &str, reader: &Reader, context: &Context) -> Reply {
     let Ok(after) = after_parameter(query) else {
         return invalid_id();
     };
@@ -49,9 +51,9 @@ pub(super) fn list(query: &str, reader: Reader, context: &Context) -> Reply {
 /// order of their arrival.
 pub(super) fn stream<B>(
     request: &Request<B>,
-    reader: Reader,
+    visitor: &Visitor,
     client: &Client,
-    context: &Context,
+    context: &Rc<Context>,
 ) -> Reply {
     let after = match request.headers().get(LAST_EVENT_ID) {
         Some(id) => id.to_str().ok().and_then(|id| id.parse().ok()),
@@ -60,13 +62,24 @@ pub(super) fn stream<B>(
     let Some(after) = after else {
         return invalid_id();
     };
-    let Some(subscription) = context.events.subscribe(after, reader, &client.subscribers) else {
+    let Some(subscription) = context
+        .events
+        .subscribe(after, visitor.reader(), &client.subscribers)
+    else {
         let detail =
             "too many clients follow the events: ask for the list, without `text/event-stream`";
         return problem(StatusCode::SERVICE_UNAVAILABLE, detail);
     };
     let keepalive = client.idle_timeout / KEEPALIVES;
     let events = subscription.into_stream(Rc::clone(&client.last_active), keepalive);
+    // The stream ends when a reload has revoked or changed its token.
+    let (token, context) = (visitor.token.clone(), Rc::clone(context));
+    let is_valid = move || {
+        token
+            .as_ref()
+            .is_none_or(|own| context.daemon.tokens().contains(own))
+    };
+    let events = events.take_while(move |_| std::future::ready(is_valid()));
     streamed(StatusCode::OK, EVENT_STREAM, StreamBody::new(events))
 }
 

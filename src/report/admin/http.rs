@@ -7,10 +7,11 @@ use http_body_util::{Full, StreamBody};
 use hyper::body::{Body, Bytes, Frame};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 pub(super) const JSON: &str = "application/json";
+pub(super) const PROBLEM_JSON: &str = "application/problem+json";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 
 /// A client prints at most this many characters of a problem's detail.
@@ -67,9 +68,27 @@ pub(super) fn json(document: &impl Serialize) -> Reply {
 /// An error as a problem document. With the `type` `about:blank`, the `title` is the status's
 /// phrase (RFC 9457, section 4.2.1).
 pub(super) fn problem(status: StatusCode, detail: &str) -> Reply {
-    let title = status.canonical_reason().unwrap_or_default();
-    let problem = json!({ "type": "about:blank", "title": title, "status": status.as_u16(), "detail": detail });
-    reply(status, "application/problem+json", problem.to_string())
+    let problem = ProblemDocument {
+        kind: "about:blank",
+        title: status.canonical_reason().unwrap_or_default(),
+        status: status.as_u16(),
+        detail,
+    };
+    let body = serde_json::to_vec(&problem).expect("text and numbers can be written as JSON");
+    reply(status, PROBLEM_JSON, body)
+}
+
+/// An error (RFC 9457).
+#[derive(Serialize, JsonSchema)]
+pub(super) struct ProblemDocument<'a> {
+    /// Always `about:blank`.
+    #[serde(rename = "type")]
+    kind: &'a str,
+    /// The phrase of the status.
+    title: &'a str,
+    status: u16,
+    /// What has failed, and why.
+    detail: &'a str,
 }
 
 /// Closes the connection after this reply. Needed when the request's body was not read to its end.
@@ -92,6 +111,11 @@ pub(super) fn parameter(query: &str, name: &str) -> Option<String> {
     form_urlencoded::parse(query.as_bytes())
         .find(|(found, _)| found == name)
         .map(|(_, value)| value.into())
+}
+
+/// Whether the query has this parameter, and doesn't set it to `false` or `0`.
+pub(super) fn flag(query: &str, name: &str) -> bool {
+    parameter(query, name).is_some_and(|value| value != "0" && !value.eq_ignore_ascii_case("false"))
 }
 
 /// The comma-separated items of all headers with this name.

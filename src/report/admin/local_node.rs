@@ -29,6 +29,7 @@ mod tests {
             listen,
             socket: Some(PathBuf::from("/run/a")),
             token_file: None,
+            tokens: Vec::new(),
             node_access: chinthe_config::Access::Metrics,
             node_port: None,
         };

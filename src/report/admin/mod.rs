@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The server shows the state of the daemon and passes on what operators ask for. It decides
-//! nothing itself. Over TCP, changes need a token.
+//! nothing itself. `access` decides what each request may do and see.
 
 mod access;
 mod bind;
@@ -20,6 +20,7 @@ mod host_names;
 mod http;
 mod local_node;
 mod monitoring_api;
+mod openapi;
 mod operator_api;
 mod overrides;
 mod page;
@@ -27,13 +28,14 @@ mod reader;
 mod routes;
 mod server;
 mod tls;
+mod waiting;
 
 pub use self::local_node::{DEFAULT_SOCKET, local_target};
-pub use access::{Operator, Token, read_token};
+pub use access::{Operator, parse_token, read_token};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
     AdminServer, ClientError, ServerAddress, adopt, fetch_baseline, fetch_clients,
-    fetch_connections, fetch_events, fetch_status, fetch_status_json, fetch_status_of,
+    fetch_connections, fetch_events, fetch_status, fetch_status_json, fetch_status_of, fetch_usage,
     follow_events, forget, reload, report_refusal, set_override, upgrade,
 };
 pub use daemon::{

@@ -8,11 +8,12 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use hyper::StatusCode;
 use hyper::header::{self, HeaderMap};
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use super::context::Context;
 use super::http::{
-    Reply, TEXT, header_items, in_pieces, json, parameter, problem, reply, with_header,
+    Reply, TEXT, flag, header_items, in_pieces, json, parameter, problem, reply, with_header,
 };
 use crate::status::{ProblemKind, Summary, VipState};
 use crate::telemetry::MetricsFormat;
@@ -54,7 +55,7 @@ pub(super) fn readyz(query: &str, context: &Context) -> Reply {
     } else {
         StatusCode::SERVICE_UNAVAILABLE
     };
-    if parameter(query, "verbose").is_some() {
+    if flag(query, "verbose") {
         let mut text = String::new();
         for (name, met) in &conditions {
             let (sign, word) = if *met { ('+', "ok") } else { ('-', "not ok") };
@@ -104,13 +105,33 @@ pub(super) fn active(query: &str, context: &Context) -> Reply {
     }
 }
 
+/// One node, for Prometheus' `http_sd_configs`.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct ScrapeTarget {
+    /// The address of the node's admin server.
+    targets: [String; 1],
+    labels: ScrapeLabels,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ScrapeLabels {
+    cluster: String,
+    node: String,
+}
+
 /// The document for Prometheus' `http_sd_configs`: every node of the cluster.
 ///
 /// Prometheus asks several nodes, and merges equal targets only if all their labels are equal. So
 /// the labels must not depend on the node that answers.
 pub(super) fn scrape_targets(context: &Context) -> Reply {
     let cluster = context.daemon.summary().cluster;
-    let group = |(node, address)| json!({ "targets": [address], "labels": { "cluster": cluster, "node": node } });
+    let group = |(node, address)| ScrapeTarget {
+        targets: [address],
+        labels: ScrapeLabels {
+            cluster: cluster.clone(),
+            node,
+        },
+    };
     json(
         &context
             .daemon

@@ -8,14 +8,16 @@ use hyper::{Request, StatusCode, header};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::access::Operator;
+use super::access::{Action, Visitor};
+use super::context::Client;
 use super::daemon::{
-    AdoptRequest, Daemon, Listed, OverrideRefused, QUESTION_TIMEOUT, ReloadResult,
+    AdoptRequest, Daemon, Listed, OverrideRefused, QUESTION_TIMEOUT, ReloadResult, refresh,
 };
 use super::http::{
-    JSON, Reply, closing, is_media_type, json, parameter, problem, reply, with_header,
+    JSON, Reply, closing, flag, is_media_type, json, parameter, problem, reply, with_header,
 };
-use super::overrides::OverrideRequest;
+use super::overrides::{OverrideReply, OverrideRequest};
+use super::waiting;
 use crate::status::ClientFilter;
 use chinthe_cluster::CONFIRMATION_TIMEOUT;
 use chinthe_config::{is_name, parse_network};
@@ -47,28 +49,58 @@ pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(28);
 
 pub(super) async fn set_override(
     request: Request<Incoming>,
-    operator: Operator,
+    visitor: &Visitor,
+    client: &Client,
     daemon: &dyn Daemon,
-) -> Reply {
+) -> Result<Reply, Reply> {
+    let request = read_override(request).await?;
+    visitor.permit(Action::Override(&request))?;
+    if !request.wait {
+        return Ok(json(&carry_out(&request, visitor, daemon).await?));
+    }
+    refresh(daemon).await;
+    let before = waiting::status_about(&request.target, daemon);
+    let reply = carry_out(&request, visitor, daemon).await?;
+    let waited = waiting::await_effect(&request, &reply, &before, client, daemon).await;
+    waited.map_err(|cause| {
+        problem(
+            StatusCode::GATEWAY_TIMEOUT,
+            &format!("the change was made, but {cause}"),
+        )
+    })?;
+    Ok(json(&reply))
+}
+
+async fn read_override(request: Request<Incoming>) -> Result<OverrideRequest, Reply> {
     if !is_json(&request) {
-        return closing(problem(
+        return Err(closing(problem(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "the body must be `application/json`",
-        ));
+        )));
     }
     // Refuse a body that is too large by its `Content-Length`, before it arrives.
     if request.body().size_hint().lower() > MAX_BODY as u64 {
-        return closing(too_large());
+        return Err(closing(too_large()));
     }
     let body = match Limited::new(request.into_body(), MAX_BODY).collect().await {
         Ok(body) => body.to_bytes(),
-        Err(error) if error.is::<LengthLimitError>() => return closing(too_large()),
-        Err(_) => return closing(problem(StatusCode::BAD_REQUEST, "the body is incomplete")),
+        Err(error) if error.is::<LengthLimitError>() => return Err(closing(too_large())),
+        Err(_) => {
+            return Err(closing(problem(
+                StatusCode::BAD_REQUEST,
+                "the body is incomplete",
+            )));
+        }
     };
-    let request = match OverrideRequest::parse(&body) {
-        Ok(request) => request,
-        Err(error) => return problem(StatusCode::BAD_REQUEST, &error),
-    };
+    OverrideRequest::parse(&body).map_err(|error| problem(StatusCode::BAD_REQUEST, &error))
+}
+
+async fn carry_out(
+    request: &OverrideRequest,
+    visitor: &Visitor,
+    daemon: &dyn Daemon,
+) -> Result<OverrideReply, Reply> {
+    let operator = visitor.operator()?;
     let deadline = tokio::time::Instant::now() + START_TIMEOUT;
     let result = loop {
         let result = result_within(
@@ -85,11 +117,14 @@ pub(super) async fn set_override(
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     };
-    match result {
+    Err(match result {
         Some(Err(OverrideRefused::Harmful { reason, .. })) => {
             problem(StatusCode::CONFLICT, &reason)
         }
-        Some(Ok(overrides)) => json(&overrides),
+        Some(Ok(reply)) => return Ok(reply),
+        Some(Err(OverrideRefused::NotAdmitted(detail))) => {
+            problem(StatusCode::UNPROCESSABLE_ENTITY, &detail)
+        }
         Some(Err(OverrideRefused::UnknownTarget(detail))) => {
             problem(StatusCode::NOT_FOUND, &detail)
         }
@@ -109,7 +144,7 @@ pub(super) async fn set_override(
             header::RETRY_AFTER,
             "1",
         ),
-    }
+    })
 }
 
 /// Takes a VIP from keepalived; with `?undo` gives it back.
@@ -125,7 +160,7 @@ pub(super) async fn adopt(
         let detail = "this request needs the name of a VIP in `vip`, and no body";
         return closing(problem(StatusCode::BAD_REQUEST, detail));
     };
-    let undo = parameter(query, "undo").is_some();
+    let undo = flag(query, "undo");
     match result_within(
         ADOPT_TIMEOUT,
         daemon.adopt(AdoptRequest { vip, undo }, operator),
@@ -173,8 +208,8 @@ pub(super) async fn reload(
     }
 }
 
-pub(super) async fn baseline(daemon: &dyn Daemon) -> Reply {
-    match result_within(REPLY_TIMEOUT, daemon.baseline()).await {
+pub(super) async fn baseline(daemon: &dyn Daemon, with_clients: bool) -> Reply {
+    match result_within(REPLY_TIMEOUT, daemon.baseline(with_clients)).await {
         Some(baseline) => reply(StatusCode::OK, JSON, baseline),
         None => unavailable("the node did not answer in time"),
     }

@@ -3,14 +3,17 @@
 //! Requests are read strictly: an unknown field is an error, because a misspelled one would change
 //! something else than the operator meant. The list is read leniently: newer nodes may add fields.
 
+use std::collections::BTreeSet;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::status::list;
+use crate::status::schemas::{DateTime, Warning, Word};
 use chinthe_config::{
     Failure, IpNet, duration_text, is_control, is_name, parse_duration, parse_network,
 };
@@ -33,8 +36,13 @@ const ALL_SERVICES: &str = "*";
 pub struct OverrideRequest {
     /// The backend, node, VIP or client.
     pub target: OverrideTarget,
-    /// A state, a weight, or both; for a VIP, a holder; for a client, whether it is blocked.
+    /// A state, a weight, or both; for a VIP, a holder; for a client, whether it is blocked; for an
+    /// address, also whether its backend has it.
     pub settings: Vec<OverrideSetting>,
+    /// Further backends and addresses, whose weights change at the same moment.
+    pub further_weights: Vec<(OverrideTarget, Option<u16>)>,
+    /// Reply only when the change has had its effect, as with `--wait`.
+    pub wait: bool,
     /// How long the override lasts. Without a duration it lasts until the next one replaces it.
     pub duration: Option<Duration>,
     /// For the drain or maintenance of a backend: the time after which its connections are closed.
@@ -48,11 +56,11 @@ pub struct OverrideRequest {
 }
 
 /// One overridden setting. In JSON it is a field with the variant's name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum OverrideSetting {
     /// The state of a backend or a node.
-    State(AdminState),
+    State(#[schemars(with = "Word<AdminState>")] AdminState),
     /// The weight of a backend; `None` is the configured one.
     Weight(Option<u16>),
     /// The name of the node that holds a VIP whenever it can; `None` is the node with the highest
@@ -60,10 +68,32 @@ pub enum OverrideSetting {
     Holder(Option<String>),
     /// Whether a client is refused.
     Blocked(bool),
+    /// Whether a backend with `register` has the address.
+    Registered(bool),
+}
+
+impl OverrideReply {
+    /// The `requested` target, with the port that the node has chosen for an address without one.
+    pub fn completed<'a>(&'a self, requested: &'a OverrideTarget) -> &'a OverrideTarget {
+        let is_completion = |target: &&OverrideTarget| {
+            let mut bare = (*target).clone();
+            if let OverrideTarget::Address { address, .. } = &mut bare {
+                address.set_port(0);
+            }
+            bare == *requested
+        };
+        let mut targets = self.overrides.entries.iter().map(|entry| &entry.target);
+        targets.find(is_completion).unwrap_or(requested)
+    }
+
+    /// Whether an override of any owner keeps the target out of service.
+    pub fn keeps_out(&self) -> bool {
+        self.overrides.entries.iter().any(OverrideEntry::keeps_out)
+    }
 }
 
 /// The overrides in force.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OverrideList {
     /// The overrides, at most one for each owner and setting of a target.
     #[serde(rename = "overrides")]
@@ -71,7 +101,7 @@ pub struct OverrideList {
 }
 
 /// The reply to a request for an override.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OverrideReply {
     /// The overrides of the same target after the change.
     #[serde(flatten)]
@@ -84,24 +114,28 @@ pub struct OverrideReply {
     pub ended: Option<u64>,
     /// Where the override may be missing, and which overrides of other owners remain.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "Vec<Warning>")]
     pub warnings: Vec<Failure>,
 }
 
 /// One override in force.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OverrideEntry {
     /// The backend, node, VIP or client.
     #[serde(
         serialize_with = "serialize_target",
         deserialize_with = "deserialize_target"
     )]
+    #[schemars(with = "TargetJson")]
     pub target: OverrideTarget,
     /// The overridden setting.
     #[serde(flatten)]
     pub setting: OverrideSetting,
     /// When the operator set the override.
+    #[schemars(with = "DateTime")]
     pub since: Timestamp,
     /// When the override ends by itself.
+    #[schemars(with = "Option<DateTime>")]
     pub expires: Option<Timestamp>,
     /// The time after which the backend's connections are closed, such as `2m`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -140,6 +174,32 @@ impl OverrideEntry {
 }
 
 impl OverrideRequest {
+    /// A request without any option.
+    pub fn new(target: OverrideTarget, setting: OverrideSetting) -> Self {
+        Self {
+            target,
+            settings: vec![setting],
+            further_weights: Vec::new(),
+            wait: false,
+            duration: None,
+            close_after: None,
+            force: false,
+            reason: None,
+            owner: None,
+        }
+    }
+
+    /// All that the request changes.
+    pub fn targets(&self) -> impl Iterator<Item = &OverrideTarget> {
+        let further = self.further_weights.iter().map(|(target, _)| target);
+        std::iter::once(&self.target).chain(further)
+    }
+
+    /// Whether the request adds or removes an address.
+    pub fn is_registration(&self) -> bool {
+        (self.settings.iter()).any(|one| matches!(one, OverrideSetting::Registered(_)))
+    }
+
     /// Reads and validates the JSON body of a `POST`. The error says why the request is invalid.
     pub fn parse(body: &[u8]) -> Result<Self, String> {
         let json: RequestJson = serde_json::from_slice(body).map_err(|error| error.to_string())?;
@@ -152,8 +212,29 @@ impl OverrideRequest {
         let weight = json.weight.map(OverrideSetting::Weight);
         let holder = json.holder.map(OverrideSetting::Holder);
         let blocked = json.blocked.map(OverrideSetting::Blocked);
+        let registered = json.registered.map(OverrideSetting::Registered);
+        let settings = [state, weight, holder, blocked, registered].into_iter();
+        let mut settings: Vec<_> = settings.flatten().collect();
+        let weights = json
+            .weights
+            .iter()
+            .map(|one| Ok((parse_backend(&one.backend)?, one.weight)));
+        let mut further_weights = weights.collect::<Result<Vec<_>, String>>()?;
+        let target = match json.target {
+            Some(target) if further_weights.is_empty() => target.parse()?,
+            None if further_weights.is_empty() => return Err("missing field `target`".into()),
+            None if settings.is_empty() => {
+                let (target, weight) = further_weights.remove(0);
+                settings.push(OverrideSetting::Weight(weight));
+                target
+            }
+            _ => return Err("`weights` excludes `target` and its settings".into()),
+        };
         let request = Self {
-            target: json.target,
+            target,
+            settings,
+            further_weights,
+            wait: json.wait,
             close_after: (json
                 .close_after
                 .as_deref()
@@ -166,10 +247,7 @@ impl OverrideRequest {
                 .filter(|reason| !reason.is_empty()),
             owner: (json.owner.as_deref().map(parse_owner).transpose())
                 .map_err(|error| format!("`owner`: {error}"))?,
-            settings: [state, weight, holder, blocked]
-                .into_iter()
-                .flatten()
-                .collect(),
+
             duration: duration.map_err(|error| format!("`for`: {error}"))?,
         };
         request.validate()?;
@@ -181,7 +259,8 @@ impl OverrideRequest {
         (self.settings.iter()).any(|setting| OverrideValue::from(setting).kind().has_owner())
     }
 
-    fn validate(&self) -> Result<(), String> {
+    /// Fails with the reason if no node could carry the request out.
+    pub fn validate(&self) -> Result<(), String> {
         let invalid = |why: &str| Err(why.to_owned());
         if self.settings.is_empty() {
             return match self.target {
@@ -191,7 +270,25 @@ impl OverrideRequest {
             };
         }
         if self.owner.is_some() && !self.has_owner() {
-            return invalid("a weight and a move have no `owner`");
+            return invalid("a weight, a move and an added address have no `owner`");
+        }
+        let mut seen = BTreeSet::new();
+        if let Some(twice) = self.targets().find(|target| !seen.insert(*target)) {
+            return invalid(&format!("`{}` has two weights", target_text(twice)));
+        }
+        let further = self.further_weights.iter().map(|(_, weight)| *weight);
+        let own = self.settings.iter().filter_map(|setting| match setting {
+            OverrideSetting::Weight(weight) => Some(*weight),
+            _ => None,
+        });
+        if let Some(weight) = own
+            .chain(further)
+            .flatten()
+            .find(|weight| *weight > MAX_WEIGHT)
+        {
+            return invalid(&format!(
+                "weight {weight} is out of range: use 0 to {MAX_WEIGHT}"
+            ));
         }
         for setting in &self.settings {
             match (setting, &self.target) {
@@ -212,10 +309,13 @@ impl OverrideRequest {
                 (OverrideSetting::Weight(_), OverrideTarget::Node { .. }) => {
                     return invalid("a node has no weight");
                 }
-                (OverrideSetting::Weight(Some(weight)), _) if *weight > MAX_WEIGHT => {
-                    return invalid(&format!(
-                        "weight {weight} is out of range: use 0 to {MAX_WEIGHT}"
-                    ));
+                (OverrideSetting::Registered(_), OverrideTarget::Address { .. }) => {
+                    if self.settings.len() > 1 || self.duration.is_some() {
+                        return invalid("`registered` excludes `for` and other settings");
+                    }
+                }
+                (OverrideSetting::Registered(_), _) => {
+                    return invalid("only `SERVICE/BACKEND/ADDRESS` can be added and removed");
                 }
                 (OverrideSetting::State(_) | OverrideSetting::Weight(_), _) => {}
             }
@@ -239,7 +339,10 @@ impl OverrideRequest {
     /// The request as the JSON body of a `POST`.
     pub fn to_json(&self) -> String {
         let mut json = RequestJson {
-            target: self.target.clone(),
+            target: Some((&self.target).into()),
+            weights: Vec::new(),
+            registered: None,
+            wait: self.wait,
             state: None,
             weight: None,
             holder: None,
@@ -256,7 +359,19 @@ impl OverrideRequest {
                 OverrideSetting::Weight(weight) => json.weight = Some(*weight),
                 OverrideSetting::Holder(holder) => json.holder = Some(holder.clone()),
                 OverrideSetting::Blocked(blocked) => json.blocked = Some(*blocked),
+                OverrideSetting::Registered(is_added) => json.registered = Some(*is_added),
             }
+        }
+        if !self.further_weights.is_empty() {
+            let first = (self.target.clone(), json.weight.take().flatten());
+            let all = std::iter::once(&first).chain(&self.further_weights);
+            json.weights = all
+                .map(|(target, weight)| WeightJson {
+                    backend: target_text(target),
+                    weight: *weight,
+                })
+                .collect();
+            json.target = None;
         }
         serde_json::to_string(&json).expect("text and numbers can be written as JSON")
     }
@@ -298,44 +413,77 @@ fn parse_line(text: &str, limit: usize) -> Result<String, String> {
     }
 }
 
-#[derive(Serialize, Deserialize)]
+/// A change. It has `target` with its settings, or else `weights`.
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[allow(
     clippy::option_option,
     reason = "`null` means the default, a missing field means no change"
 )]
-struct RequestJson {
-    #[serde(
-        serialize_with = "serialize_target",
-        deserialize_with = "deserialize_target"
-    )]
-    target: OverrideTarget,
+pub(super) struct RequestJson {
     #[serde(skip_serializing_if = "Option::is_none")]
+    target: Option<TargetJson>,
+    /// Of a backend, an address or a node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Word<AdminState>>")]
     state: Option<AdminState>,
+    /// Of a backend or an address; `null` restores the configured one.
     #[serde(
         default,
         deserialize_with = "some",
         skip_serializing_if = "Option::is_none"
     )]
+    #[schemars(with = "Option<u16>", range(max = 256))]
     weight: Option<Option<u16>>,
+    /// Instead of `target` and `weight`: several weights that change at the same moment.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    weights: Vec<WeightJson>,
+    /// The node to which a VIP moves; `null` ends the move.
     #[serde(
         default,
         deserialize_with = "some",
         skip_serializing_if = "Option::is_none"
     )]
+    #[schemars(with = "Option<String>")]
     holder: Option<Option<String>>,
+    /// Whether a client is refused.
     #[serde(skip_serializing_if = "Option::is_none")]
     blocked: Option<bool>,
+    /// Adds an address to a backend with `register`, or with `false` removes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    registered: Option<bool>,
+    /// With `drain` or `maint` of a backend: reset its remaining connections after this time, such as `2m`.
     #[serde(skip_serializing_if = "Option::is_none")]
     close_after: Option<String>,
+    /// End the override after this time, such as `30m`.
     #[serde(rename = "for", skip_serializing_if = "Option::is_none")]
     duration: Option<String>,
+    /// Make a change that the node refuses with status 409, and end the overrides of all owners. This needs
+    /// the right `all`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     force: bool,
+    /// Reply only when the change has had its effect: a drained or removed server has no connections, a
+    /// ready or added one is up, and the VIPs have moved. The wait for connections has no time limit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    wait: bool,
+    /// Why the change is made, in 200 bytes at most.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
+    /// Tells apart the drains, maintenances and blocks of those who share a token or the socket.
     #[serde(skip_serializing_if = "Option::is_none")]
     owner: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(extend("required" = ["backend", "weight"]))]
+struct WeightJson {
+    /// `SERVICE/BACKEND`, `*/BACKEND` or `SERVICE/BACKEND/ADDRESS`.
+    backend: String,
+    /// `null` restores the configured weight.
+    #[serde(deserialize_with = "Option::deserialize")]
+    #[schemars(with = "Option<u16>", range(max = 256))]
+    weight: Option<u16>,
 }
 
 /// Deserializes a field that is present as `Some`, even if it is `null`. Serde's default would not
@@ -345,11 +493,19 @@ fn some<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Optio
 }
 
 /// Reads `SERVICE/BACKEND`, or `*/BACKEND` for the backends of this name in all services, or
-/// `SERVICE/BACKEND/ADDRESS`.
+/// `SERVICE/BACKEND/ADDRESS`. An address without a port gets the port 0, which the node replaces.
 pub fn parse_backend(text: &str) -> Result<OverrideTarget, String> {
     if let [service, backend, address] = text.split('/').collect::<Vec<_>>()[..] {
-        return match address.parse() {
-            Ok(address) if is_name(service) && is_name(backend) => Ok(OverrideTarget::Address {
+        let with_port = address
+            .parse()
+            .ok()
+            .filter(|at: &SocketAddr| at.port() != 0);
+        let bare = address
+            .strip_prefix('[')
+            .and_then(|rest| rest.strip_suffix(']'));
+        let without_port = || Some(SocketAddr::new(bare.unwrap_or(address).parse().ok()?, 0));
+        return match with_port.or_else(without_port) {
+            Some(address) if is_name(service) && is_name(backend) => Ok(OverrideTarget::Address {
                 service: service.into(),
                 backend: backend.into(),
                 address,
@@ -429,47 +585,63 @@ fn check_name(kind: &str, name: &str) -> Result<(), String> {
     }
 }
 
-/// An [`OverrideTarget`] in JSON, such as `{"backend": "myweb/web1"}`.
-#[derive(Serialize, Deserialize)]
+/// What a change applies to, such as `{"backend": "myweb/web1"}`.
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
+#[schemars(rename = "Target")]
 enum TargetJson {
+    /// `SERVICE/BACKEND`, `*/BACKEND` for all services, or `SERVICE/BACKEND/ADDRESS`.
     Backend(String),
+    /// The name of a node.
     Node(String),
+    /// The name of a VIP.
     Vip(String),
+    /// The clients with an address or from a network: of one service, or without `service` of all.
     Client {
         network: String,
         service: Option<String>,
     },
 }
 
+impl TargetJson {
+    fn parse(self) -> Result<OverrideTarget, String> {
+        match self {
+            Self::Backend(text) => parse_backend(&text),
+            Self::Node(name) => parse_node(&name),
+            Self::Vip(name) => parse_vip(&name),
+            Self::Client { network, service } => parse_client(&network, service.as_deref()),
+        }
+    }
+}
+
+impl From<&OverrideTarget> for TargetJson {
+    fn from(target: &OverrideTarget) -> Self {
+        match target {
+            OverrideTarget::Backend { .. }
+            | OverrideTarget::Everywhere { .. }
+            | OverrideTarget::Address { .. } => Self::Backend(target_text(target)),
+            OverrideTarget::Node { node } => Self::Node(node.clone()),
+            OverrideTarget::Vip { vip } => Self::Vip(vip.clone()),
+            OverrideTarget::Client { network, service } => Self::Client {
+                network: network_text(network),
+                service: service.clone(),
+            },
+        }
+    }
+}
+
 fn serialize_target<S: Serializer>(
     target: &OverrideTarget,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let json = match target {
-        OverrideTarget::Backend { .. }
-        | OverrideTarget::Everywhere { .. }
-        | OverrideTarget::Address { .. } => TargetJson::Backend(target_text(target)),
-        OverrideTarget::Node { node } => TargetJson::Node(node.clone()),
-        OverrideTarget::Vip { vip } => TargetJson::Vip(vip.clone()),
-        OverrideTarget::Client { network, service } => TargetJson::Client {
-            network: network_text(network),
-            service: service.clone(),
-        },
-    };
-    json.serialize(serializer)
+    TargetJson::from(target).serialize(serializer)
 }
 
 fn deserialize_target<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<OverrideTarget, D::Error> {
-    let target = match TargetJson::deserialize(deserializer)? {
-        TargetJson::Backend(text) => parse_backend(&text),
-        TargetJson::Node(name) => parse_node(&name),
-        TargetJson::Vip(name) => parse_vip(&name),
-        TargetJson::Client { network, service } => parse_client(&network, service.as_deref()),
-    };
-    target.map_err(de::Error::custom)
+    let json = TargetJson::deserialize(deserializer)?;
+    json.parse().map_err(de::Error::custom)
 }
 
 /// A target as text: `myweb/web1`, `node ha1`, `vi_1`, `client 192.0.2.7 of myweb`.
@@ -477,6 +649,11 @@ pub fn target_text(target: &OverrideTarget) -> String {
     match target {
         OverrideTarget::Backend { service, backend } => format!("{service}/{backend}"),
         OverrideTarget::Everywhere { backend } => format!("{ALL_SERVICES}/{backend}"),
+        OverrideTarget::Address {
+            service,
+            backend,
+            address,
+        } if address.port() == 0 => format!("{service}/{backend}/{}", address.ip()),
         OverrideTarget::Address {
             service,
             backend,
@@ -501,6 +678,7 @@ impl From<&OverrideSetting> for OverrideValue {
             OverrideSetting::Weight(weight) => Self::Weight(*weight),
             OverrideSetting::Holder(holder) => Self::Holder(holder.as_deref().map(member_id)),
             OverrideSetting::Blocked(blocked) => Self::Blocked(*blocked),
+            OverrideSetting::Registered(is_added) => Self::Registered(*is_added),
         }
     }
 }
@@ -515,6 +693,8 @@ impl fmt::Display for OverrideSetting {
             Self::Holder(None) => f.write_str("automatic choice of the holder"),
             Self::Blocked(true) => f.write_str("blocked"),
             Self::Blocked(false) => f.write_str("not blocked"),
+            Self::Registered(true) => f.write_str("added"),
+            Self::Registered(false) => f.write_str("removed"),
         }
     }
 }
@@ -596,6 +776,8 @@ mod tests {
         ];
         for (text, (target, settings, seconds)) in cases {
             let request = OverrideRequest {
+                further_weights: Vec::new(),
+                wait: false,
                 owner: None,
                 close_after: None,
                 force: false,

@@ -19,10 +19,10 @@ use tracing::Level;
 
 use self::selection::Selection;
 use self::tables::or_dash;
+use super::access::Visitor;
 use super::context::Context;
 use super::http::{Reply, reply, with_header};
 use super::overrides::OverrideList;
-use super::reader::Reader;
 use crate::status::text::vip_state_text;
 use crate::status::{ClientList, MemberState, ProblemText, Serving, Status};
 use crate::telemetry::timeline::{self, Line};
@@ -46,7 +46,8 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'";
 
-pub(super) fn page(query: &str, context: &Context, reader: Reader, may_write: bool) -> Reply {
+pub(super) fn page(query: &str, context: &Context, visitor: &Visitor) -> Reply {
+    let reader = visitor.reader();
     let status = reader.status(context.daemon.status());
     let (last_event, records) = context.events.latest(MERGED_EVENTS);
     let records = records.into_iter().map(|record| reader.event(record));
@@ -57,8 +58,8 @@ pub(super) fn page(query: &str, context: &Context, reader: Reader, may_write: bo
         status: &status,
         selection: &Selection::new(query, &status.services),
         overrides: &context.daemon.overrides(),
-        has_token: may_write && context.token.is_some(),
-        is_operator: matches!(reader, Reader::Operator),
+        has_token: visitor.may_change_with_token() && !context.daemon.tokens().is_empty(),
+        is_operator: visitor.operator().is_ok(),
         events: &events,
         last_event,
         now: Timestamp::now(),

@@ -1,161 +1,87 @@
-//! What a client gets of the status and of the events.
+//! What a client gets of the status, the events and the lists of clients.
 //!
-//! The output of a failed command can contain a password, for example in a traceback. Every local
-//! user can reach the TCP port, so only operators get that output. The others get the exit status. The
-//! addresses of clients are personal data, and only for operators, too.
-
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
+//! Every local user can reach the TCP port. But the file and the output of a command can have passwords,
+//! and the addresses of clients are personal data. So these need the right `read`. Other readers get the
+//! brief wording of each [`Confidential`] text.
 
 use super::overrides::OverrideList;
-use crate::status::{Problem, ProblemText, Status};
+use crate::status::{ClientList, ConnectionList, Status};
 use crate::telemetry::Record;
-use chinthe_core::{CheckFailure, CommandFailure};
+use chinthe_config::{Confidential, Right, Rights};
 
-/// The words with which [`LastLines`](chinthe_core::LastLines) continues the text of a failure.
-/// Events and reasons arrive from other nodes as text, so the output is removed from the text.
-const OUTPUT: &str = ", output: ";
-
-/// In the error of a refused reload, a client's address follows these words.
-const CLIENTS: &str = "none of its latest clients";
-
-/// The kind of client that reads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reader {
-    /// A user of the Unix socket, or a client with the token.
-    Operator,
-    Other,
-}
+/// A client that reads.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Reader(Rights);
 
 impl Reader {
-    pub(super) fn status(self, mut status: Status) -> Status {
-        if self == Self::Operator {
+    pub(super) const fn new(rights: Rights) -> Self {
+        Self(rights)
+    }
+
+    /// Whether it gets all about one `service`, or with `None` about the whole cluster.
+    pub(super) fn may_read(&self, service: Option<&str>) -> bool {
+        self.0.allow(Right::Read, service)
+    }
+
+    pub(super) fn status(&self, mut status: Status) -> Status {
+        if self.may_read(None) {
             return status;
         }
         for problem in &mut status.problems {
-            remove_from_problem(problem, &status.node);
+            problem.conceal(&status.node, &|subject| self.may_read(subject.service()));
         }
-        for block in status.overrides.iter_mut().filter(|entry| entry.is_block) {
-            (block.target, block.reason) = ("a client".into(), None);
+        for entry in &mut status.overrides {
+            if entry.is_block && !self.may_read(entry.service.as_deref()) {
+                (entry.target, entry.reason) = ("a client".into(), None);
+            }
         }
-        // One failed command among 10,000 backends must not make all of them slow.
-        let services = std::mem::take(&mut status.services).into_iter();
-        Status {
-            services: services.map(without_outputs).collect(),
-            ..without_outputs(status)
+        let mut texts: Vec<_> = status
+            .checks
+            .iter_mut()
+            .flat_map(|one| &mut one.reason)
+            .collect();
+        let services = status.services.iter_mut();
+        for service in services.filter(|one| !self.may_read(Some(&one.name))) {
+            for backend in &mut service.backends {
+                texts.extend(&mut backend.reason);
+                texts.extend(backend.endpoints.iter_mut().flat_map(|one| &mut one.reason));
+            }
         }
+        texts.into_iter().for_each(Confidential::conceal);
+        status
     }
 
-    pub(super) fn overrides(self, mut list: OverrideList) -> OverrideList {
-        list.entries
-            .retain(|entry| self == Self::Operator || !entry.target.is_client());
+    pub(super) fn overrides(&self, mut list: OverrideList) -> OverrideList {
+        (list.entries).retain(|one| !one.target.is_client() || self.may_read(one.target.service()));
         list
     }
 
-    pub(super) fn event(self, mut record: Record) -> Record {
-        if self == Self::Other {
-            record.hide_client();
-            for value in record.fields.values_mut() {
-                remove_from_texts(value);
-            }
+    pub(super) fn event(&self, mut record: Record) -> Record {
+        if self.may_read(record.service()) {
+            record.take_brief();
+        } else {
+            record.conceal();
         }
         record
     }
-}
 
-/// Words the problem again without the output or the address, because its message continues with the other nodes
-/// that have it.
-fn remove_from_problem(problem: &mut ProblemText, asked: &str) {
-    for other in &mut problem.also {
-        remove_from_problem(other, asked);
+    pub(super) fn connections(&self, mut list: ConnectionList) -> ConnectionList {
+        (list.connections).retain(|one| self.may_read(one.service.as_deref()));
+        list
     }
-    let Some(details) = &mut problem.details else {
-        return;
-    };
-    let mut had_address = false;
-    match details {
-        Problem::ConnectionLimit { main_source, .. } => had_address = main_source.take().is_some(),
-        Problem::CheckFails {
-            failure: Some(failure),
-            ..
-        }
-        | Problem::BackendDown {
-            failure: Some(CheckFailure::Command(failure)),
-            ..
-        }
-        | Problem::BackendUnavailable {
-            failure: CheckFailure::Command(failure),
-            ..
-        }
-        | Problem::ReplicaSilent {
-            failure: CheckFailure::Command(failure),
-            ..
-        } => {
-            remove_from_failure(failure);
-        }
-        Problem::NotifyFailed { reason: text, .. } | Problem::ReloadRefused { error: text } => {
-            remove_from_text(text);
-        }
-        _ => {}
-    }
-    if had_address || problem.message.contains(OUTPUT) {
-        problem.message = details
-            .describe_shared(problem.nodes.clone(), asked)
-            .message;
-    }
-    // A kind that is not listed above loses its details, and later the end of its message.
-    if problem.message.contains(OUTPUT) {
-        problem.details = None;
-    }
-}
 
-fn remove_from_failure(failure: &mut CommandFailure) {
-    match failure {
-        CommandFailure::Status(_, output)
-        | CommandFailure::Signal(_, output)
-        | CommandFailure::Timeout(output) => output.0.clear(),
-        CommandFailure::Server(failure) => {
-            if let CheckFailure::Command(failure) = &mut **failure {
-                remove_from_failure(failure);
-            }
-        }
-        _ => {}
+    pub(super) fn clients(&self, mut list: ClientList) -> ClientList {
+        list.clients.retain(|one| self.may_read(Some(&one.service)));
+        list
     }
-}
-
-/// Goes through JSON, so that no field is forgotten.
-fn without_outputs<T: Serialize + DeserializeOwned + Default>(value: T) -> T {
-    let text = serde_json::to_string(&value).expect("a status can be written as JSON");
-    if !text.contains(OUTPUT) && !text.contains(CLIENTS) {
-        return value;
-    }
-    let mut json = serde_json::from_str(&text).unwrap_or_default();
-    remove_from_texts(&mut json);
-    serde_json::from_value(json).unwrap_or_default()
-}
-
-fn remove_from_texts(json: &mut Value) {
-    match json {
-        Value::String(text) => remove_from_text(text),
-        Value::Array(values) => values.iter_mut().for_each(remove_from_texts),
-        Value::Object(fields) => fields.values_mut().for_each(remove_from_texts),
-        Value::Null | Value::Bool(_) | Value::Number(_) => {}
-    }
-}
-
-fn remove_from_text(text: &mut String) {
-    let after_clients = text.find(CLIENTS).map(|at| at + CLIENTS.len());
-    let start = text.find(OUTPUT).into_iter().chain(after_clients).min();
-    text.truncate(start.unwrap_or(text.len()));
 }
 
 #[cfg(test)]
 mod tests {
-    use chinthe_core::LastLines;
+    use chinthe_core::{CommandFailure, LastLines};
 
     use super::*;
-    use crate::status::{Checked, tests::pair};
+    use crate::status::{Checked, Problem, tests::pair};
 
     fn failure() -> CommandFailure {
         CommandFailure::Status(7, LastLines("password, output: password".into()))
@@ -188,11 +114,37 @@ mod tests {
                 (reader.status(status.clone()), reader.event(event.clone()))
             )
         };
-        assert_eq!(shown(Reader::Operator).matches("192.0.2.66").count(), 5);
-        let public = shown(Reader::Other);
+        assert_eq!(
+            shown(Reader::new(Rights::all()))
+                .matches("192.0.2.66")
+                .count(),
+            5
+        );
+        let public = shown(Reader::default());
         assert!(
             !public.contains("192.0.2.66") && public.contains("is full"),
             "{public}"
+        );
+    }
+
+    #[test]
+    fn other_readers_get_the_kind_the_line_and_the_option_of_a_mistake_but_no_value() {
+        let file = "[cluster]\nname = 'c'\nseeds = []\n[[service]]\nname = 's'\nlisten = ['0.0.0.0:1']\ncheck = { type = 'http', path = 'password' }";
+        let refusal =
+            chinthe_config::ErrorReport::from(chinthe_config::parse(file, "f").unwrap_err());
+        let mut status = pair();
+        status.problems = vec![
+            Problem::ReloadRefused {
+                error: refusal.cause(),
+            }
+            .describe("ha1"),
+        ];
+        assert!(status.problems[0].message.contains("password"));
+        let shown = format!("{:?}", Reader::default().status(status));
+        assert!(!shown.contains("password"), "{shown}");
+        assert!(
+            shown.contains("line 7 has a wrong value in `service.check.path`"),
+            "{shown}"
         );
     }
 
@@ -208,15 +160,15 @@ mod tests {
         };
         let notify = Problem::NotifyFailed {
             vip: "vi_1".into(),
-            reason: failure().to_string(),
+            reason: (&failure()).into(),
         };
         let mut problem = check.describe_shared(nodes.clone(), "ha1");
         problem.also.push(notify.describe_shared(nodes, "ha1"));
         status.problems = vec![problem];
-        status.services[0].backends[0].reason = Some(failure().to_string());
-        assert_eq!(Reader::Operator.status(status.clone()), status);
+        status.services[0].backends[0].reason = Some((&failure()).into());
+        assert_eq!(Reader::new(Rights::all()).status(status.clone()), status);
 
-        let shown = Reader::Other.status(status);
+        let shown = Reader::default().status(status);
         assert!(!format!("{shown:?}").contains("password"), "{shown:?}");
         for report in shown.problems[0].reports() {
             let message = &report.message;

@@ -1,17 +1,18 @@
 //! Which endpoint answers which path and method.
 
+use std::rc::Rc;
+
 use hyper::body::{Body, Incoming};
 use hyper::{Method, Request, StatusCode, header};
 use tracing::Instrument;
 use tracing::field::Empty;
 
-use super::access::{Rights, Transport, authorize};
+use super::access::{Action, Transport, Visitor};
 use super::context::{Client, Context};
-use super::daemon::ReloadScope;
-use super::http::{Reply, closing, json, parameter, problem, with_header};
+use super::daemon::{ReloadScope, refresh};
+use super::http::{Reply, closing, flag, json, parameter, problem, with_header};
 use super::reader::Reader;
-use super::{events_api, monitoring_api, operator_api, page};
-use chinthe_config::Access;
+use super::{events_api, monitoring_api, openapi, operator_api, page, waiting};
 
 const ADOPT: &str = "/api/v1/adopt";
 const CLIENTS: &str = "/api/v1/clients";
@@ -24,9 +25,12 @@ const ADMINISTRATION: &str = "/api/v1/administration";
 const REFUSAL: &str = "/api/v1/refusal";
 const RELOAD: &str = "/api/v1/reload";
 const UPGRADE: &str = "/api/v1/upgrade";
+const OPENAPI: &str = "/api/v1/openapi.json";
+const RIGHTS: &str = "/api/v1/rights";
+const USAGE: &str = "/api/v1/usage";
 
 /// All paths that the server answers. The request counts have a label for each.
-pub(super) const PATHS: [&str; 21] = [
+pub(super) const PATHS: [&str; 24] = [
     "/",
     page::STYLE,
     page::SCRIPT,
@@ -48,6 +52,9 @@ pub(super) const PATHS: [&str; 21] = [
     REFUSAL,
     RELOAD,
     UPGRADE,
+    OPENAPI,
+    RIGHTS,
+    USAGE,
 ];
 
 /// The paths for monitoring systems and load balancers. Their `Host` header isn't checked, because
@@ -60,69 +67,59 @@ const MONITORING: [&str; 5] = [
     "/api/v1/prometheus/targets",
 ];
 
-/// How long a request waits for a fresh snapshot from the control loop.
-const REFRESH_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(100);
-
 /// Answers one request, and counts it.
 pub(super) async fn answer(
     request: Request<Incoming>,
     client: &Client,
-    context: &Context,
+    context: &Rc<Context>,
 ) -> Reply {
     let path = PATHS.into_iter().find(|path| *path == request.uri().path());
-    let is_monitoring = path.is_some_and(|path| MONITORING.contains(&path));
-    let needed = match *request.method() {
-        Method::GET | Method::HEAD if is_monitoring => Access::Metrics,
-        Method::GET | Method::HEAD => Access::Read,
-        _ => Access::Write,
-    };
-    let refusal = refuse(&request, needed, client, context).or_else(|| match client.transport {
-        Transport::Tcp(_) if !is_monitoring => context.names.refuse(&request),
-        // Only plain TCP needs the check of `Host` against DNS rebinding. With TLS, the browser
-        // compares the name with the certificate.
-        Transport::Tcp(_) | Transport::Tls(_) | Transport::Socket(_) => None,
-    });
-    let reply = match refusal {
-        Some(refusal) => refusal,
-        None => answer_path(path, request, client, context).await,
-    };
+    let reply = admit_and_answer(path, request, client, context).await;
+    let reply = reply.unwrap_or_else(|refusal| refusal);
     context.requests.count(path, reply.status());
     let reply = with_header(reply, header::CACHE_CONTROL, "no-store");
     with_header(reply, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
 }
 
-/// The reply if the listener doesn't accept requests of the level `needed` from this client.
-fn refuse(
-    request: &Request<Incoming>,
-    needed: Access,
-    client: &Client,
-    context: &Context,
-) -> Option<Reply> {
-    let detail = match client.rights {
-        Rights::UpTo(access) if needed <= access => return None,
-        Rights::UpTo(_) => "`admin.node_access` doesn't allow this request on this port",
-        Rights::TokenOrNodeAccess if needed <= context.daemon.node_access() => return None,
-        Rights::TokenOrNodeAccess
-            if needed == Access::Write || request.headers().contains_key(header::AUTHORIZATION) =>
-        {
-            let denied = authorize(request, client.transport, context.token.as_ref()).err()?;
-            return Some(closing(*denied));
-        }
-        Rights::TokenOrNodeAccess => {
-            "other machines need the token for this request, or `node_access = \"read\"` in `[admin]`"
-        }
-    };
-    Some(closing(problem(StatusCode::FORBIDDEN, detail)))
-}
-
-async fn answer_path(
+async fn admit_and_answer(
     path: Option<&str>,
     request: Request<Incoming>,
     client: &Client,
-    context: &Context,
-) -> Reply {
-    let Some(path) = path else { return not_found() };
-    match (request.method(), path) {
+    context: &Rc<Context>,
+) -> Result<Reply, Reply> {
+    let daemon = &*context.daemon;
+    let listener = (client.transport, client.limit);
+    let visitor = Visitor::identify(
+        request.headers(),
+        listener,
+        daemon.node_access(),
+        &daemon.tokens(),
+    )?;
+    let query = request.uri().query().unwrap_or_default().to_owned();
+    let service = parameter(&query, "service");
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    let is_monitoring = path.is_some_and(|path| MONITORING.contains(&path));
+    visitor.permit(match path.unwrap_or_default() {
+        ADMINISTRATION if !is_read => Action::Change,
+        ADOPT | FORGET | REFUSAL | RELOAD | UPGRADE if request.method() == Method::POST => {
+            Action::Administer
+        }
+        CLIENTS | CONNECTIONS | page::CLIENTS if is_read => Action::ListClients(service.as_deref()),
+        USAGE if is_read => Action::Count,
+        BASELINE => Action::ViewBaseline,
+        _ if is_monitoring && is_read => Action::Monitor,
+        _ => Action::View,
+    })?;
+    // Only plain TCP needs the check of `Host` against DNS rebinding. With TLS, the browser compares
+    // the name with the certificate.
+    if matches!(client.transport, Transport::Tcp(_))
+        && !is_monitoring
+        && let Some(refusal) = context.names.refuse(&request)
+    {
+        return Err(refusal);
+    }
+    let path = path.ok_or_else(not_found)?;
+    Ok(match (request.method(), path) {
         (&Method::POST, ADMINISTRATION) => {
             let span = tracing::info_span!(
                 "admin.change",
@@ -131,126 +128,100 @@ async fn answer_path(
                 url.path = path,
                 http.response.status_code = Empty,
             );
-            let reply = change(path, request, client, context)
+            let reply = operator_api::set_override(request, &visitor, client, daemon)
                 .instrument(span.clone())
                 .await;
+            let reply = reply.unwrap_or_else(|refusal| refusal);
             span.record("http.response.status_code", reply.status().as_u16());
             reply
         }
         (&Method::POST, ADOPT | FORGET | REFUSAL | RELOAD | UPGRADE) => {
-            change(path, request, client, context).await
+            let operator = visitor.operator()?.description.clone();
+            administer(path, &request, operator, context).await
         }
         (_, ADOPT | FORGET | REFUSAL | RELOAD | UPGRADE) => method_not_allowed("POST"),
-        (&Method::GET | &Method::HEAD, CLIENTS | CONNECTIONS | page::CLIENTS) => {
-            // The addresses and ports of clients are personal data, and all that an attacker needs to
-            // aim forged packets at a connection.
-            if let Err(denied) = authorize(&request, client.transport, context.token.as_ref()) {
-                return closing(*denied);
-            }
-            let query = request.uri().query().unwrap_or_default();
-            list(path, query, context)
-                .await
-                .unwrap_or_else(|error| error)
+        (_, ADMINISTRATION) if !is_read => method_not_allowed("GET, HEAD, POST"),
+        _ if !is_read => method_not_allowed("GET, HEAD"),
+        (_, CLIENTS | CONNECTIONS | page::CLIENTS) => {
+            list(path, &query, &visitor.reader(), context).await?
         }
-        (&Method::GET | &Method::HEAD, BASELINE) => match client.transport {
-            // Each request makes work for the control loop.
-            Transport::Tcp(peer) | Transport::Tls(peer)
-                if !peer.ip().to_canonical().is_loopback() =>
-            {
-                problem(
-                    StatusCode::FORBIDDEN,
-                    "only commands on the node itself can read this",
-                )
-            }
-            _ => operator_api::baseline(&*context.daemon).await,
-        },
-        (&Method::GET | &Method::HEAD, EVENTS) => read(path, &request, client, context),
-        (&Method::GET | &Method::HEAD, _) => {
-            // If the control loop doesn't reply in time, the last snapshot is shown, with its age.
-            let _ = tokio::time::timeout(REFRESH_TIMEOUT, context.daemon.refresh()).await;
-            read(path, &request, client, context)
+        (_, BASELINE) => operator_api::baseline(daemon, visitor.reader().may_read(None)).await,
+        (_, USAGE) => waiting::usage(&query, daemon).await?,
+        (_, EVENTS) => read(path, &request, &visitor, client, context),
+        _ => {
+            refresh(daemon).await;
+            read(path, &request, &visitor, client, context)
         }
-        (_, ADMINISTRATION) => method_not_allowed("GET, HEAD, POST"),
-        _ => method_not_allowed("GET, HEAD"),
-    }
-}
-
-async fn list(path: &str, query: &str, context: &Context) -> Result<Reply, Reply> {
-    let daemon = &*context.daemon;
-    if path == CONNECTIONS {
-        return Ok(json(
-            &operator_api::list(query, |filter| daemon.connections(filter)).await?,
-        ));
-    }
-    let clients = operator_api::list(query, |filter| daemon.clients(filter)).await?;
-    Ok(match path {
-        CLIENTS => json(&clients),
-        _ => page::clients(clients, &daemon.overrides()),
     })
 }
 
-/// Answers a `POST`. Each one needs an operator's rights.
-async fn change(
+async fn list(path: &str, query: &str, reader: &Reader, context: &Context) -> Result<Reply, Reply> {
+    let daemon = &*context.daemon;
+    if path == CONNECTIONS {
+        let all = operator_api::list(query, |filter| daemon.connections(filter)).await?;
+        return Ok(json(&reader.connections(all)));
+    }
+    let clients = reader.clients(operator_api::list(query, |filter| daemon.clients(filter)).await?);
+    Ok(match path {
+        CLIENTS => json(&clients),
+        _ => page::clients(clients, &reader.overrides(daemon.overrides())),
+    })
+}
+
+/// Answers a `POST` that sets no override.
+async fn administer(
     path: &str,
-    request: Request<Incoming>,
-    client: &Client,
+    request: &Request<Incoming>,
+    operator: String,
     context: &Context,
 ) -> Reply {
-    let verified = match authorize(&request, client.transport, context.token.as_ref()) {
-        Ok(operator) => operator,
-        Err(denied) => return closing(*denied),
-    };
-    let (daemon, operator) = (&*context.daemon, verified.description.clone());
-    let has = |name| parameter(request.uri().query().unwrap_or_default(), name).is_some();
+    let (daemon, query) = (&*context.daemon, request.uri().query().unwrap_or_default());
     match path {
-        ADMINISTRATION => operator_api::set_override(request, verified, daemon).await,
-        ADOPT => operator_api::adopt(&request, operator, daemon).await,
-        FORGET => operator_api::forget(&request, operator, daemon).await,
+        ADOPT => operator_api::adopt(request, operator, daemon).await,
+        FORGET => operator_api::forget(request, operator, daemon).await,
         REFUSAL => {
-            let error = parameter(request.uri().query().unwrap_or_default(), "error");
-            let error = error.unwrap_or_default().replace('\n', " ");
-            daemon.record_refusal(chinthe_config::printable(&error));
+            let error = parameter(query, "error").unwrap_or_default();
+            daemon.record_refusal(chinthe_config::printable(&error.replace('\n', " ")));
             closing(json(&()))
         }
         RELOAD => {
-            let without =
-                parameter(request.uri().query().unwrap_or_default(), "without").unwrap_or_default();
+            let without = parameter(query, "without").unwrap_or_default();
             let without = without.split_terminator(',').map(str::to_owned).collect();
-            let force = has("force");
-            let scope = if has("cluster") {
+            let force = flag(query, "force");
+            let scope = if flag(query, "cluster") {
                 ReloadScope::Cluster {
                     without,
                     force,
-                    is_tried: has("tried"),
+                    is_tried: flag(query, "tried"),
                 }
             } else {
                 ReloadScope::Node { force }
             };
-            operator_api::reload(&request, || daemon.reload(operator, scope)).await
+            operator_api::reload(request, || daemon.reload(operator, scope)).await
         }
-        UPGRADE => operator_api::reload(&request, || daemon.upgrade(operator, has("if_new"))).await,
+        UPGRADE => {
+            operator_api::reload(request, || daemon.upgrade(operator, flag(query, "if_new"))).await
+        }
         _ => not_found(),
     }
 }
 
-fn read(path: &str, request: &Request<Incoming>, client: &Client, context: &Context) -> Reply {
+fn read(
+    path: &str,
+    request: &Request<Incoming>,
+    visitor: &Visitor,
+    client: &Client,
+    context: &Rc<Context>,
+) -> Reply {
     if !request.body().is_end_stream() {
         return closing(problem(
             StatusCode::BAD_REQUEST,
             "a request to read takes no body",
         ));
     }
-    let query = request.uri().query().unwrap_or_default();
-    let reader = match authorize(request, client.transport, context.token.as_ref()) {
-        Ok(_) => Reader::Operator,
-        Err(_) => Reader::Other,
-    };
-    let may_write = matches!(
-        client.rights,
-        Rights::UpTo(Access::Write) | Rights::TokenOrNodeAccess
-    );
+    let (query, reader) = (request.uri().query().unwrap_or_default(), visitor.reader());
     match path {
-        "/" => page::page(query, context, reader, may_write),
+        "/" => page::page(query, context, visitor),
         "/livez" => monitoring_api::livez(context),
         "/readyz" => monitoring_api::readyz(query, context),
         "/active" => monitoring_api::active(query, context),
@@ -262,10 +233,12 @@ fn read(path: &str, request: &Request<Incoming>, client: &Client, context: &Cont
         "/api/v1/prometheus/targets" => monitoring_api::scrape_targets(context),
         // A reply to `HEAD` has no body, so it needs no subscription.
         EVENTS if request.method() == Method::GET && events_api::wants_stream(request) => {
-            events_api::stream(request, reader, client, context)
+            events_api::stream(request, visitor, client, context)
         }
-        EVENTS => events_api::list(query, reader, context),
+        EVENTS => events_api::list(query, &reader, context),
         ADMINISTRATION => json(&reader.overrides(context.daemon.overrides())),
+        OPENAPI => json(&openapi::document()),
+        RIGHTS => json(&visitor.permissions()),
         _ => page::file(path).unwrap_or_else(not_found),
     }
 }

@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::access::{Rights, Transport};
+use super::access::{ListenerLimit, Transport};
 use super::bind::{SocketListener, bind_tcp};
 use super::context::{Client, Context, RequestCounter};
 use super::daemon::Sources;
@@ -120,14 +120,12 @@ async fn serve_with_limits(
     let socket = socket.map(UnixListener::from_std).transpose()?;
     let Sources {
         daemon,
-        token,
         names,
         events,
     } = sources;
     let requests = RequestCounter::new(routes::PATHS.into_iter());
     let context = Rc::new(Context {
         daemon,
-        token,
         names,
         events,
         requests,
@@ -138,8 +136,8 @@ async fn serve_with_limits(
         };
         let next = async || {
             let (stream, from) = accept_tcp(&tcp, limits).await?;
-            let rights = Rights::at_listen(from.ip(), stream.local_addr()?.ip());
-            Ok((stream, Transport::Tcp(from), rights))
+            let limit = ListenerLimit::at_listen(from.ip(), stream.local_addr()?.ip());
+            Ok((stream, Transport::Tcp(from), limit))
         };
         accept(next, || None, &context, limits).await
     };
@@ -154,7 +152,11 @@ async fn serve_with_limits(
             // accepts clients may repeat the call, because a new one can still fail to start.
             let _ = SockRef::from(&socket).listen(super::bind::BACKLOG);
             let uid = stream.peer_cred().ok().map(|peer| peer.uid());
-            Ok((stream, Transport::Socket(uid), Rights::UpTo(Access::Write)))
+            Ok((
+                stream,
+                Transport::Socket(uid),
+                ListenerLimit::UpTo(Access::Write),
+            ))
         };
         accept(next, || None, &context, limits).await
     };
@@ -206,7 +208,11 @@ async fn serve_node(
             };
             let next = async || {
                 let (stream, from) = accept_tcp(&tcp, limits).await?;
-                Ok((stream, Transport::Tcp(from), Rights::UpTo(node.access)))
+                Ok((
+                    stream,
+                    Transport::Tcp(from),
+                    ListenerLimit::UpTo(node.access),
+                ))
             };
             accept(next, certificate, context, limits).await
         };
@@ -260,7 +266,7 @@ struct Connection {
 
 /// Accepts the connections of one listener, and starts a task for each.
 async fn accept<S>(
-    mut next: impl AsyncFnMut() -> io::Result<(S, Transport, Rights)>,
+    mut next: impl AsyncFnMut() -> io::Result<(S, Transport, ListenerLimit)>,
     certificate: impl Fn() -> Option<Certificate>,
     context: &Rc<Context>,
     limits: Limits,
@@ -289,7 +295,7 @@ where
             }
             else => return pending().await,
         };
-        let (stream, transport, rights) = match accepted {
+        let (stream, transport, limit) = match accepted {
             Ok(accepted) => accepted,
             Err(_) if spare_descriptor.take().is_some() => continue,
             Err(error) => {
@@ -317,7 +323,7 @@ where
         };
         let client = Client {
             transport,
-            rights,
+            limit,
             subscribers: Arc::clone(&subscribers),
             last_active: Rc::clone(&last_active),
             idle_timeout: limits.idle_timeout,

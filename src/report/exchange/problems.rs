@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::status::{MemberValues, Problem};
 use chinthe_cluster::publish::{Pair, Values, keys, to_ascii_json};
 use chinthe_cluster::{ClusterView, Subject};
+use chinthe_config::Confidential;
 use chinthe_core::Members;
 
 /// The longest published problem, in bytes of JSON.
@@ -19,7 +20,10 @@ pub(crate) fn problem_values(problems: &[Problem]) -> Vec<Pair> {
     let shared = problems.iter().filter(|problem| problem.kind().is_shared());
     let shortened = shared.cloned().map(|problem| match problem {
         Problem::ReloadRefused { error } => Problem::ReloadRefused {
-            error: error.chars().take(MAX_ERROR_LENGTH).collect(),
+            error: Confidential::new(
+                error.chars().take(MAX_ERROR_LENGTH).collect::<String>(),
+                error.brief(),
+            ),
         },
         other => other,
     });
@@ -89,7 +93,7 @@ mod tests {
             reason: "exit status \"1\"".into(),
         };
         let long = Problem::ReloadRefused {
-            error: "\"é\n".repeat(3000),
+            error: "\"é\n".repeat(3000).into(),
         };
         let seen_by_all = Problem::NodeStarting {};
         let values: Values = problem_values(&[fails.clone(), seen_by_all, long])

@@ -152,7 +152,7 @@ fn check_status(snapshot: &Snapshot, check: &config::Check) -> Option<status::Ch
     Some(status::Check {
         name: check.name.clone(),
         health: observed.result.verdict,
-        reason: observed.failure.as_ref().map(ToString::to_string),
+        reason: observed.failure.as_ref().map(Into::into),
     })
 }
 

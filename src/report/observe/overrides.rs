@@ -74,6 +74,7 @@ pub fn overrides_of_target(
     core: &Core,
     identity: &Identity,
     target: &OverrideTarget,
+    is_registration: bool,
     now: Time,
 ) -> OverrideList {
     let (overrides, roster) = (core.overrides(), core.roster());
@@ -85,7 +86,14 @@ pub fn overrides_of_target(
         }
         applying
     };
-    let mut found: Vec<_> = OverrideKind::VARIANTS.iter().flat_map(of_kind).collect();
+    let kinds = OverrideKind::VARIANTS
+        .iter()
+        .filter(|kind| is_registration || **kind != OverrideKind::Registered);
+    let mut found: Vec<_> = kinds.flat_map(of_kind).collect();
+    // The reply to `add` and `remove` has only the overrides that matter to that server.
+    found.retain(|(_, entry)| {
+        !is_registration || entry.is_in_force(now) || entry.value.kind() == OverrideKind::Registered
+    });
     found.sort_by_key(|(target, _)| *target);
     list_unexpired(found.into_iter(), roster, identity, now)
 }
@@ -121,6 +129,7 @@ pub fn override_entry(
                 OverrideSetting::Holder(holder.map(|id| member_name(roster, identity, id)))
             }
             OverrideValue::Blocked(blocked) => OverrideSetting::Blocked(blocked),
+            OverrideValue::Registered(is_added) => OverrideSetting::Registered(is_added),
         },
         // Another node's clock can be so wrong that the time is out of range.
         since: timestamp_from_unix_ms(entry.stamp.milliseconds).unwrap_or(Timestamp::MAX),
@@ -143,6 +152,7 @@ fn override_status(entry: OverrideEntry) -> status::Override {
     status::Override {
         target: target_text(&entry.target),
         is_block: entry.target.is_client(),
+        service: entry.target.service().map(str::to_owned),
         setting,
         until: entry.expires,
         by: entry.by,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::status::{self, Problem, Snapshot, role_mismatch_check_failure};
-use chinthe_config::{self as config, Forward, Transport};
+use chinthe_config::{self as config, Confidential, Forward, Transport};
 use chinthe_core::{
     AdminState, BackendId, BackendObservation, EndpointId, ServiceObservation, Verdict,
 };
@@ -133,7 +133,8 @@ fn backend_status(
         } else {
             "health check"
         };
-        format!("drained by its {source}")
+        let text = format!("drained by its {source}");
+        Confidential::new(&text, &text)
     });
     let counted = counters.backends.get(&id);
     let traffic = counted.cloned().unwrap_or_default();
@@ -147,11 +148,7 @@ fn backend_status(
         has_agent: configured.check.agent.is_some(),
         lookup_failure: backend.lookup_failure.clone(),
         health: backend.verdict,
-        reason: backend
-            .failure
-            .as_ref()
-            .map(ToString::to_string)
-            .or(drained),
+        reason: backend.failure.as_ref().map(Confidential::from).or(drained),
         down_since: snapshot
             .incidents
             .down_since(id)
@@ -214,14 +211,14 @@ fn port_ranges(service: &config::Service) -> Vec<status::Ports> {
     ranges
 }
 
-/// The status of each address of a backend's host name, and of the former ones that have connections
-/// or are drained. Empty for a backend without a host name.
+/// The status of each address of a backend, and of the former ones that have connections or are
+/// drained. Empty for a backend with a single fixed address.
 fn endpoint_statuses(
     backend: &BackendObservation,
     counters: &Counters,
     others: &ConnectionCounts,
 ) -> Vec<status::Endpoint> {
-    if !backend.has_dns_name {
+    if !backend.is_group {
         return Vec::new();
     }
     let counted = |address: std::net::SocketAddr, admin| {
@@ -244,7 +241,7 @@ fn endpoint_statuses(
     let present = backend.endpoints.iter().filter_map(|endpoint| {
         Some(status::Endpoint {
             health: endpoint.verdict,
-            reason: endpoint.failure.as_ref().map(ToString::to_string),
+            reason: endpoint.failure.as_ref().map(Confidential::from),
             percent: (endpoint.part * 100.0).round() as u8,
             ..counted(endpoint.address?, endpoint.admin)
         })

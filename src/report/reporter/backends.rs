@@ -4,7 +4,7 @@ use jiff::Timestamp;
 
 use super::Reporter;
 use crate::telemetry::Event;
-use chinthe_config::Config;
+use chinthe_config::{Confidential, Config};
 use chinthe_core::{
     AdminState, Backend, BackendId, CheckId, Service, Services, Verdict, VerdictChange,
 };
@@ -43,12 +43,12 @@ impl Reporter {
             }
             .emit(),
             Verdict::Down => {
-                let reason = failure.map(ToString::to_string);
+                let reason = failure.map(Confidential::from);
                 Event::BackendDown {
                     service,
                     backend,
                     from,
-                    reason: reason.as_deref(),
+                    reason: reason.as_ref(),
                 }
                 .emit();
             }
@@ -96,12 +96,13 @@ impl Reporter {
             // A late connect is no failure. The proxy's counters show how often it happens.
             ProxyReport::ConnectOverdue { .. } | ProxyReport::ConnectSucceeded { .. } => {}
             ProxyReport::NoBackend { service } => {
-                // Record the incident only if a backend passes its health checks. Otherwise the
-                // failing checks are already reported as the problem.
+                // Record the incident only if a backend passes its health checks, or has never had an
+                // address. Otherwise the failing checks are already reported as the problem.
                 let passes = |backend: &Backend| {
                     backend.admin_state() == AdminState::Ready
                         && backend.verdict() == Verdict::Up
                         && !backend.fails_last_check_and_client_connects()
+                        || backend.awaits_first_address()
                 };
                 if services
                     .get(service)
@@ -218,7 +219,7 @@ pub fn log_check_change(id: CheckId, from: Verdict, services: &Services, config:
         Some(failure) => Event::CheckDown {
             check,
             from,
-            reason: &failure.to_string(),
+            reason: &failure.into(),
         }
         .emit(),
     }

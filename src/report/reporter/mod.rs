@@ -35,6 +35,7 @@ use crate::admin::{EventLog, OverrideSetting, ReloadResult, network_text, target
 use crate::status::{Incidents, Summary};
 use crate::telemetry::{Event, Metrics, Tracing, milliseconds};
 use chinthe_config::Node;
+use chinthe_config::{Confidential, ErrorReport};
 use chinthe_core::guard::Report;
 use chinthe_core::{
     AttemptFailure, DrainLimit, Holders, MemberId, NodeObservation, OverrideTarget, OverrideValue,
@@ -325,19 +326,16 @@ impl Reporter {
     pub fn report_reload(&mut self, outcome: &ReloadResult, secret_ids: Vec<u32>, by: &str) {
         self.metrics.reloaded(outcome.is_ok());
         self.incidents.file_error = None;
-        self.incidents.reload_error = outcome
-            .as_ref()
-            .err()
-            .map(|refused| refused.first_message().to_owned());
+        self.incidents.reload_error = outcome.as_ref().err().map(ErrorReport::cause);
         match outcome {
             Ok(reloaded) => {
                 if self.report_secret_change(secret_ids, by) && reloaded.changed.is_empty() {
                     return;
                 }
                 let changed = if reloaded.changed.is_empty() {
-                    "nothing".into()
+                    Confidential::new("nothing", "nothing")
                 } else {
-                    reloaded.changed.join(", ")
+                    Confidential::new(reloaded.changed.join(", "), reloaded.changed.len())
                 };
                 Event::ConfigReloaded {
                     config: &reloaded.config,
@@ -347,7 +345,7 @@ impl Reporter {
                 .emit();
             }
             Err(refused) => Event::ConfigReloadFailed {
-                error: refused.first_message(),
+                error: &refused.cause(),
                 by,
             }
             .emit(),
@@ -404,10 +402,29 @@ pub fn log_end_by_file(target: &OverrideTarget, value: OverrideValue, owner: Opt
     .emit();
 }
 
+/// Logs that `forget_after` has removed the address `target`.
+pub fn log_forgotten_address(target: &OverrideTarget) {
+    if let OverrideTarget::Address {
+        service,
+        backend,
+        address,
+    } = target
+    {
+        let address = &address.to_string();
+        Event::BackendAddressForgotten {
+            service,
+            backend,
+            address,
+        }
+        .emit();
+    }
+}
+
 fn value_text(value: OverrideValue) -> String {
     match value {
         OverrideValue::State(state) => state.as_str().to_owned(),
         OverrideValue::Weight(weight) => OverrideSetting::Weight(weight).to_string(),
         OverrideValue::Holder(_) | OverrideValue::Blocked(_) => "move".to_owned(),
+        OverrideValue::Registered(is_added) => OverrideSetting::Registered(is_added).to_string(),
     }
 }

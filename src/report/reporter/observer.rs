@@ -317,7 +317,7 @@ fn emit_backend_address_events(
                     service: &backend.service,
                     backend: &backend.backend,
                     address: &address.to_string(),
-                    reason: &failure.to_string(),
+                    reason: &failure.into(),
                 }
                 .emit();
             }

@@ -111,6 +111,7 @@ impl Pair {
             secret_ids: Vec::new(),
             started_at: Time::ZERO,
             is_stopping: false,
+            is_inheriting: false,
             now: Time::ZERO,
         };
         let mut pair = Self {

@@ -5,14 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use jiff::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::connections::{MissingNode, notes_text};
 use super::phrases::duration_text;
+use super::schemas::DateTime;
 use super::table::Table;
 
 /// The document of `/api/v1/clients`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ClientList {
     /// Ordered by service, and then the busiest first.
     pub clients: Vec<Client>,
@@ -25,7 +27,7 @@ pub struct ClientList {
 }
 
 /// One address at one service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Client {
     /// The name of the service.
     pub service: String,
@@ -44,13 +46,14 @@ pub struct Client {
 }
 
 /// Why and when a client was last refused.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LastRefusal {
     /// As in the connection log and the metrics, such as `source_limit`.
     pub reason: String,
     /// Milliseconds since then.
     pub age_ms: u64,
     /// The time, on the clock of the node that answers.
+    #[schemars(with = "DateTime")]
     pub at: Timestamp,
 }
 

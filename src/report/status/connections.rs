@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::net::{IpAddr, SocketAddr};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::phrases::duration_text;
@@ -44,7 +45,7 @@ impl ClientFilter {
 }
 
 /// A node whose clients are not in a list.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MissingNode {
     /// The node's name.
     pub node: String,
@@ -53,7 +54,7 @@ pub struct MissingNode {
 }
 
 /// The document of `/api/v1/connections`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ConnectionList {
     /// The connections, the oldest first.
     pub connections: Vec<Connection>,
@@ -63,12 +64,15 @@ pub struct ConnectionList {
     pub not_relayed: u64,
     /// The number of open connections that the missing nodes have reported, if they run.
     pub elsewhere: u64,
+    /// A node is being upgraded, and has not listed the connections that its old daemon still has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_incomplete: bool,
     /// The nodes that were not asked, or have not answered.
     pub missing: Vec<MissingNode>,
 }
 
 /// An open TCP connection or a UDP session of a client.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Connection {
     /// The node that relays it.
     pub node: String,

@@ -31,7 +31,19 @@ pub struct Delay {
     pub text: String,
 }
 
+/// The limit of the wait for a goal. A move can wait for the successor's next advertisement, and the
+/// longest interval is 40 s.
+pub const MOVE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+/// A move that looks blocked can become possible within this time, because an earlier command is still
+/// on its way to the nodes.
+pub const BLOCKED_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+
 impl Goal {
+    /// Whether an override has ended. The normal rules apply then, so a blocked move is no error.
+    pub const fn is_end(&self) -> bool {
+        matches!(self, Self::Ready(_) | Self::Home(_))
+    }
+
     /// `None` if the goal is reached. A blocked VIP counts only when all other VIPs have moved.
     pub fn delay(&self, before: &Status, status: &Status) -> Option<Delay> {
         let leader = |name: &str| {

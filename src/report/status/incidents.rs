@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
+use chinthe_config::Confidential;
 use chinthe_core::{BackendId, Mac, ServiceId, Services, Time, Verdict, VipId, Vips};
 use chinthe_proxy::Source;
 use chinthe_wire::seal::Reject;
@@ -72,10 +73,10 @@ pub struct Incidents {
     /// was paused.
     pub(super) replaced_at: Option<Time>,
     /// The error of the latest reload of the configuration. `None` if it succeeded.
-    pub reload_error: Option<String>,
+    pub reload_error: Option<Confidential>,
     /// Why this node's configuration files on disk are invalid, as found by the check step of a
     /// cluster-wide reload.
-    pub file_error: Option<String>,
+    pub file_error: Option<Confidential>,
 }
 
 #[derive(Debug, Clone, Copy)]

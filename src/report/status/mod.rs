@@ -17,6 +17,7 @@ mod incidents;
 mod outage;
 mod phrases;
 mod problem_details;
+pub(crate) mod schemas;
 mod subject;
 mod table;
 mod traffic;
@@ -32,6 +33,7 @@ mod snapshot;
 mod candidates;
 mod search;
 
+pub mod backend_goal;
 pub mod explanation;
 pub mod goal;
 mod systemd_line;

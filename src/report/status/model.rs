@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use jiff::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::outage::Outage;
@@ -13,11 +14,13 @@ use super::phrases::list;
 use super::problem_details::{Majority, MissingSpare, Peer};
 use super::problem_text::ProblemText;
 use super::problems::ProblemKind;
+use super::schemas::{Counters, DateTime, Word};
+use chinthe_config::Confidential;
 use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 use chinthe_proxy::{BackendCounters, ServiceCounters};
 
 /// A node's view of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
     /// The cluster's name.
     pub cluster: String,
@@ -77,7 +80,7 @@ pub struct Status {
 }
 
 /// The proxy's figures over all services.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Proxy {
     /// Threads that relay connections.
     pub workers: u64,
@@ -103,16 +106,20 @@ pub struct Summary {
 }
 
 /// An operator's change of a backend, a node or a VIP, or the block of a client.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Override {
     /// Such as `myweb/web1`, `node ha1`, `vi_1` or `client 192.0.2.7`.
     pub target: String,
-    /// Whether the target is a client. Only operators get its address and the reason.
+    /// The only service that the target concerns.
+    #[serde(skip)]
+    pub service: Option<String>,
+    /// Whether the target is a client. Its address and the reason need the right `read`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_block: bool,
     /// What the operator has set, such as `drain`, `weight 5` or `moved to ha2`.
     pub setting: String,
     /// When the override expires; `None` if it lasts until the next one.
+    #[schemars(with = "Option<DateTime>")]
     pub until: Option<Timestamp>,
     /// The node on which the operator has set the override.
     pub by: String,
@@ -128,7 +135,7 @@ pub struct Override {
 }
 
 /// The state of the replication of connections that the kernel forwards.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Forwarding {
     /// Why this node's kernel does not forward.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -144,13 +151,14 @@ pub struct Forwarding {
 }
 
 /// One node of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Member {
     /// The name of the node.
     pub name: String,
     /// The address at which other nodes reach the member.
     pub address: String,
     /// Whether the member is alive.
+    #[schemars(with = "Word<MemberState>")]
     pub state: MemberState,
     /// The member's version; empty while unknown.
     pub version: String,
@@ -164,6 +172,7 @@ pub struct Member {
     pub witness: bool,
     /// The state that operators have set.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Word<AdminState>>")]
     pub admin: Option<AdminState>,
     /// The ids of the secrets that the member accepts; empty while unknown. It encrypts its own
     /// messages with the first one.
@@ -171,23 +180,29 @@ pub struct Member {
     pub secret_ids: Vec<u32>,
     /// When this node last received a message from the member; `None` for this node itself.
     #[serde(skip_serializing_if = "is_default")]
+    #[schemars(with = "Option<DateTime>")]
     pub last_seen: Option<Timestamp>,
 }
 
 /// The state of a `[[check]]` on this node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Check {
     /// The name of the check.
     pub name: String,
     /// Whether the check succeeds.
+    #[schemars(with = "Word<Verdict>")]
     pub health: Verdict,
     /// Why the check fails, such as `exit status 1`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        serialize_with = "Confidential::serialize_as_text"
+    )]
+    #[schemars(with = "Option<String>")]
+    pub reason: Option<Confidential>,
 }
 
 /// One VIP.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Vip {
     /// The name of the VIP.
     pub name: String,
@@ -199,6 +214,7 @@ pub struct Vip {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
     /// The VIP's state on this node.
+    #[schemars(with = "Word<VipState>")]
     pub state: VipState,
     /// The node that holds the VIP, as far as this node knows.
     pub holder: Option<String>,
@@ -209,9 +225,11 @@ pub struct Vip {
     /// The number of the election that the holder won.
     pub term: u32,
     /// When the state on this node last changed.
+    #[schemars(with = "DateTime")]
     pub since: Timestamp,
     /// Since when this node has seen the present holder, or no holder. Never before this node's
     /// start.
+    #[schemars(with = "DateTime")]
     pub holder_since: Timestamp,
     /// Whether the kernel blocks the VIP when the daemon hangs.
     pub fence: Fence,
@@ -239,6 +257,7 @@ pub struct Vip {
     /// The nodes that run path checks through the VIP, by name, each with whether it reaches the
     /// services.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(with = "BTreeMap<String, Word<Verdict>>")]
     pub path_checks: BTreeMap<String, Verdict>,
     /// The results of this node's path checks, by the name of the service or local port.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -326,7 +345,7 @@ impl Vip {
 }
 
 /// Which members agree that a node holds a VIP.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Grants {
     /// Members that grant the VIP to this node now.
     pub granted_by: Vec<String>,
@@ -335,7 +354,7 @@ pub struct Grants {
 }
 
 /// Whether the kernel blocks the VIP when the daemon hangs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Fence {
     /// If the daemon hangs, a packet filter blocks the VIP soon after `hang_timeout`.
@@ -347,7 +366,7 @@ pub enum Fence {
 }
 
 /// A member that is configured for a VIP.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Candidate {
     /// The name of the candidate.
     pub node: String,
@@ -368,7 +387,7 @@ pub struct Candidate {
 }
 
 /// Why a node has its role and its priority for a VIP, for `chinthe explain`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Explanation {
     /// The number of the VIP's faults on the node, such as a closed port. The fewest go first.
     pub faults: u8,
@@ -391,7 +410,7 @@ pub struct Explanation {
 }
 
 /// What a tracked service or check adds to a node's priority.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Contribution {
     /// The name of the service or check.
     pub name: String,
@@ -403,7 +422,7 @@ pub struct Contribution {
 }
 
 /// How many of a service's backends a node reaches.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reach {
     /// The backends among `total` that the node hasn't lost.
     pub reached: u32,
@@ -412,7 +431,7 @@ pub struct Reach {
 }
 
 /// A service or check that a VIP tracks.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Track {
     /// What is tracked: `service` or `check`.
     pub kind: String,
@@ -424,7 +443,7 @@ pub struct Track {
 }
 
 /// One service.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Service {
     /// The name of the service.
     pub name: String,
@@ -474,17 +493,18 @@ pub struct Service {
     pub connections_limit: Option<u64>,
     /// The service's traffic through this node.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(with = "Counters")]
     pub traffic: ServiceCounters,
 }
 
 /// One backend of a service.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Backend {
     /// The name of the backend.
     pub name: String,
     /// The backend's address or name, as in the configuration.
     pub address: String,
-    /// The addresses to which the backend's DNS name resolves; absent if it has a fixed address.
+    /// The addresses from DNS, from `addresses` or from `chinthe add`; absent with a single fixed address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<Endpoint>,
     /// Why the DNS lookup of the backend's name fails. The last known addresses stay in use.
@@ -492,24 +512,33 @@ pub struct Backend {
     pub lookup_failure: Option<String>,
     /// The verdict of this node's own health checks, which decides where this node sends
     /// connections.
+    #[schemars(with = "Word<Verdict>")]
     pub health: Verdict,
     /// Why this node's latest health check failed, while the backend is down: `refused`, `timeout`,
     /// `HTTP status 503`, … If it is up: why it gets no new connections, although no operator has
     /// drained it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        serialize_with = "Confidential::serialize_as_text"
+    )]
+    #[schemars(with = "Option<String>")]
+    pub reason: Option<Confidential>,
     /// Since when this daemon has seen the backend down; absent while it is not down.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<DateTime>")]
     pub down_since: Option<Timestamp>,
     /// Whether the backend is down only because it has another role than its check asks for, such
     /// as a database replica. See `tests_role`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_other_role: bool,
     /// The state that operators have set.
+    #[schemars(with = "Word<AdminState>")]
     pub admin: AdminState,
     /// The verdict of the majority of the members.
+    #[schemars(with = "Word<Verdict>")]
     pub agreed: Verdict,
     /// Each member's verdict, by the member's name.
+    #[schemars(with = "BTreeMap<String, Word<Verdict>>")]
     pub views: BTreeMap<String, Verdict>,
     /// The names of the nodes that have lost the backend: its checks have failed there for 15 s, while
     /// they passed on another node.
@@ -523,8 +552,8 @@ pub struct Backend {
     /// proxy has no counters for it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
-    /// The open connections from the other nodes to the backend. This number is about two seconds
-    /// old.
+    /// The open connections from the other nodes to the backend; absent at 0. This number is about two
+    /// seconds old, so a script asks `/api/v1/usage` before it stops a server.
     #[serde(default, skip_serializing_if = "is_default")]
     pub connections_elsewhere: u64,
     /// The connections from the other running nodes to the backend since their start.
@@ -562,25 +591,32 @@ pub struct Backend {
     pub silent: bool,
     /// The backend's traffic through this node; see [`traffic`](Self::traffic()).
     #[serde(skip_serializing_if = "is_default")]
+    #[schemars(with = "Option<Counters>")]
     pub traffic: Option<BackendCounters>,
 }
 
-/// An address that the lookup of a backend's name has found.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+/// One address of a backend that can have several.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Endpoint {
     /// Address and port.
     pub address: String,
     /// The verdict of this node's health checks.
+    #[schemars(with = "Word<Verdict>")]
     pub health: Verdict,
     /// Why the latest health check failed, while the address is down.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        serialize_with = "Confidential::serialize_as_text"
+    )]
+    #[schemars(with = "Option<String>")]
+    pub reason: Option<Confidential>,
     /// The address's part of the backend's new connections.
     pub percent: u8,
     /// The state that operators have set for this address alone.
     #[serde(default)]
+    #[schemars(with = "Word<AdminState>")]
     pub admin: AdminState,
-    /// The name no longer has this address, so it gets no new connections.
+    /// The backend no longer has this address, so it gets no new connections.
     #[serde(default, rename = "removed", skip_serializing_if = "is_default")]
     pub is_removed: bool,
     /// The open connections from this node to the address.
@@ -650,7 +686,7 @@ impl Backend {
 }
 
 /// Consecutive ports of an address, at which a service listens.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Ports {
     /// The address; `0.0.0.0` or `::` for all addresses.
     pub address: IpAddr,

@@ -1,10 +1,21 @@
 //! The reasons why the clients of a service are not served.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A measured fact that keeps clients from a service or a local program. If several apply, the first one counts.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+    strum::IntoStaticStr,
 )]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::phrases::Excerpt;
 use chinthe_core::{Backend, FailureKind, Service, Shortage};
 
 /// How many nodes must agree before one holds a VIP.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Majority {
     /// The voters: the nodes of `[cluster.nodes]`.
     pub expected_nodes: u16,
@@ -22,7 +23,7 @@ pub struct Majority {
 
 /// A node that this one has not accepted as a member: it is only named in the configuration, or its
 /// messages are refused.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Peer {
     /// The node's name in the configuration, or its address.
     pub name: String,
@@ -97,6 +98,8 @@ pub enum Unusable {
     Maintenance,
     /// The health checks count the backend as down.
     Down,
+    /// The backend has `register`, and no address.
+    Empty,
     /// The backend's first health check has no result yet.
     Unchecked,
     /// The backend's weight is 0.
@@ -249,18 +252,21 @@ pub enum InterfaceFault {
 }
 
 /// That the failure of one more node would end a VIP's service.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct MissingSpare {
     /// The nodes that must not fail.
     pub needed_nodes: BTreeSet<String>,
     /// What would be missing then.
+    #[schemars(with = "String")]
     pub shortage: Shortage,
     /// Why that is as intended; `None` if it isn't.
     pub plan: Option<NoSparePlan>,
 }
 
 /// Why a VIP is meant to have no spare node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum NoSparePlan {
     /// The cluster has only one node that is no witness.

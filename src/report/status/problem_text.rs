@@ -1,5 +1,6 @@
 //! A problem as the status shows it.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::phrases::names;
@@ -8,7 +9,7 @@ use super::problems::{Problem, ProblemKind};
 use super::subject::Subject;
 
 /// A problem with its message and hint, as the page, `chinthe status` and the JSON show it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProblemText {
     /// What kind of problem it is.
     pub kind: ProblemKind,
@@ -29,6 +30,7 @@ pub struct ProblemText {
     /// facts this one can't read. Unlike the other fields, they can change with each version.
     #[serde(default, deserialize_with = "read_details")]
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "serde_json::Value")]
     pub details: Option<Problem>,
     /// Further reports that have the same cause. Their own `also` is empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -44,6 +46,22 @@ impl ProblemText {
     /// This problem's first report, and then those of `also`.
     pub fn reports(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(&self.also)
+    }
+
+    /// Words each report again, without what only readers with the right `read` get. `is_shown` tells the
+    /// subjects that stay as they are. `asked` is the node of the status.
+    pub(crate) fn conceal(&mut self, asked: &str, is_shown: &impl Fn(&Subject) -> bool) {
+        for other in &mut self.also {
+            other.conceal(asked, is_shown);
+        }
+        let Some(mut details) = self.details.clone().filter(|_| !is_shown(&self.subject)) else {
+            return;
+        };
+        details.conceal();
+        if Some(&details) != self.details.as_ref() {
+            let brief = details.describe_shared(self.nodes.clone(), asked);
+            (self.message, self.hint, self.details) = (brief.message, brief.hint, brief.details);
+        }
     }
 }
 

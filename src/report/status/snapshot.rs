@@ -54,6 +54,8 @@ pub struct Snapshot {
     pub started_at: Time,
     /// This node has begun to stop.
     pub is_stopping: bool,
+    /// The old daemon of an upgrade still has connections, which this one doesn't count yet.
+    pub is_inheriting: bool,
     /// When this snapshot was taken, on the monotonic clock.
     pub now: Time,
 }

@@ -2,13 +2,14 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::problem_details::BackendName;
 
 /// The part of the cluster that has a problem. A VIP and a node with the same name are different
 /// subjects. A subject is displayed as its name.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Subject {
     /// Private, so that callers compare whole subjects.
     #[serde(rename = "subject")]
@@ -19,7 +20,9 @@ pub struct Subject {
 }
 
 /// The sorts of parts that can have a problem.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum SubjectKind {
     /// The cluster as a whole.
@@ -43,6 +46,17 @@ pub enum SubjectKind {
     #[default]
     #[serde(other)]
     Other,
+}
+
+impl Subject {
+    /// The name of the service, if the subject is one or belongs to one.
+    pub(crate) fn service(&self) -> Option<&str> {
+        match self.kind {
+            SubjectKind::Service => Some(&self.name),
+            SubjectKind::Backend => Some(self.name.split_once('/')?.0),
+            _ => None,
+        }
+    }
 }
 
 impl SubjectKind {

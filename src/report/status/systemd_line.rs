@@ -43,7 +43,12 @@ pub fn systemd_line(status: &Summary) -> String {
         .iter()
         .find(|problem| problem.kind.degrades());
     let problem = problem
-        .map(|problem| format!("; degraded: {}", problem.message))
+        .map(|problem| {
+            // `systemctl status` shows the line to each user.
+            let mut problem = problem.clone();
+            problem.conceal(&status.node, &|_| false);
+            format!("; degraded: {}", problem.message)
+        })
         .unwrap_or_default();
     // Limit the length, because systemd ignores a notification of more than 4096 bytes.
     printable(&format!("{} {role}{admin}{problem}", status.node))

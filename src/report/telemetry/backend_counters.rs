@@ -163,7 +163,7 @@ fn can_occur(result: FailureKind, backend: &config::Backend) -> bool {
             matches!(kind, Connect | Talk { .. } | Udp(_))
         }
         FailureKind::Timeout | FailureKind::Resources => *kind != HealthCheckKind::None,
-        FailureKind::Resolve => backend.address.known().is_none(),
+        FailureKind::Resolve => backend.address.is_name(),
         FailureKind::Closed | FailureKind::Tls => matches!(kind, Talk { .. }),
         FailureKind::Status => matches!(
             kind,
@@ -175,6 +175,8 @@ fn can_occur(result: FailureKind, backend: &config::Backend) -> bool {
         FailureKind::Answer => matches!(kind, Talk { .. } | Udp(_)),
         // It counts as `Tls`.
         FailureKind::TlsRefused => false,
+        // These count as `Other`.
+        FailureKind::Loop | FailureKind::NoAddress => false,
         FailureKind::Command => matches!(kind, Exec(_)),
         FailureKind::Agent => backend.check.agent.is_some(),
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 use tracing::Level;
 
+use chinthe_config::Confidential;
 use chinthe_core::{TakeoverPhases, Transition, VipState};
 
 /// The `tracing` target of events. `CHINTHE_LOG` can select it like a module.
@@ -23,6 +24,61 @@ pub(super) const BLOCKS: &str = "client.";
 pub(super) const NODE: &str = "node";
 /// The field with the nodes that have reported an event alike. Only a line of the timeline has it.
 pub(super) const NODES: &str = "nodes";
+
+/// The field with the brief wording of an event's confidential field. No log and no reader shows it.
+pub(super) const BRIEF: &str = "brief";
+
+/// The type of an event's field. An event has one [`Confidential`] field at most.
+trait Field<'a>: Copy {
+    const IS_CONFIDENTIAL: bool = false;
+    type Value;
+
+    fn value(self) -> Self::Value;
+
+    fn brief(self) -> Option<&'a str> {
+        None
+    }
+}
+
+macro_rules! public_fields {
+    ($($type:ty),*) => {$(
+        impl<'a> Field<'a> for $type {
+            type Value = Self;
+
+            fn value(self) -> Self {
+                self
+            }
+        }
+    )*};
+}
+
+public_fields!(&'a str, bool, u8, u32, u64, f64);
+
+impl<'a> Field<'a> for &'a Confidential {
+    const IS_CONFIDENTIAL: bool = true;
+    type Value = &'a str;
+
+    fn value(self) -> &'a str {
+        self
+    }
+
+    fn brief(self) -> Option<&'a str> {
+        Some(Confidential::brief(self))
+    }
+}
+
+impl<'a, T: Field<'a>> Field<'a> for Option<T> {
+    const IS_CONFIDENTIAL: bool = T::IS_CONFIDENTIAL;
+    type Value = Option<T::Value>;
+
+    fn value(self) -> Self::Value {
+        self.map(T::value)
+    }
+
+    fn brief(self) -> Option<&'a str> {
+        self.and_then(T::brief)
+    }
+}
 
 /// The description of an event.
 #[derive(Debug)]
@@ -40,6 +96,8 @@ pub struct EventDescription {
     /// field's value; a part in `[…]` is left out if its field has none. The timeline replaces
     /// `This node` at the beginning with the node's name.
     sentence: &'static str,
+    /// Whether the field with this name is only for readers with the right `read`.
+    pub(super) is_confidential: fn(&str) -> bool,
 }
 
 impl EventDescription {
@@ -98,6 +156,13 @@ macro_rules! events {
             fields: &[$(stringify!($field)),*],
             meaning: $meaning,
             sentence: $sentence,
+            is_confidential: {
+                #[allow(unused, clippy::extra_unused_lifetimes, reason = "some events have no fields")]
+                fn test<'a>(name: &str) -> bool {
+                    $(name == stringify!($field) && <$type as Field<'a>>::IS_CONFIDENTIAL ||)* false
+                }
+                test
+            },
         }),*];
 
         /// An event with its fields.
@@ -112,7 +177,8 @@ macro_rules! events {
             pub fn emit(self) {
                 match self {
                     $(Self::$variant { $($field),* } => {
-                        tracing::event!(target: EVENTS, Level::$level, $($field,)* $name);
+                        let brief: Option<&str> = None$(.or(Field::brief($field)))*;
+                        tracing::event!(target: EVENTS, Level::$level, $($field = Field::value($field),)* brief, $name);
                     })*
                 }
             }
@@ -146,13 +212,13 @@ events! {
         "The node has stopped and has removed its addresses and rules."
         => "`{node}` has stopped.";
 
-    INFO "config.reloaded" ConfigReloaded(config: &'a str, changed: &'a str, by: &'a str)
+    INFO "config.reloaded" ConfigReloaded(config: &'a str, changed: &'a Confidential, by: &'a str)
         "The daemon has read its configuration again and uses it."
         => "The configuration was read again. Changes: {changed} (by {by}).";
     INFO "secret.changed" SecretChanged(uses: &'a str, accepts: Option<&'a str>, by: &'a str)
         "A reload has changed the secrets, as each of the three steps of a rotation does. The values only identify the secrets."
         => "The secret {uses} is in use[ on {nodes}][, and {accepts} is accepted] (by {by}).";
-    ERROR "config.reload_failed" ConfigReloadFailed(error: &'a str, by: &'a str)
+    ERROR "config.reload_failed" ConfigReloadFailed(error: &'a Confidential, by: &'a str)
         "The new configuration has errors, or a new daemon has failed. The old one stays in use."
         => "A reload has failed: {error}.";
 
@@ -209,18 +275,27 @@ events! {
     INFO "backend.up" BackendUp(service: &'a str, backend: &'a str, from: &'a str)
         "This node's health checks of the backend succeed."
         => "`{service}/{backend}` is up[ on {nodes}].";
-    WARN "backend.down" BackendDown(service: &'a str, backend: &'a str, from: &'a str, reason: Option<&'a str>)
+    WARN "backend.down" BackendDown(service: &'a str, backend: &'a str, from: &'a str, reason: Option<&'a Confidential>)
         "This node's health checks of the backend fail."
         => "`{service}/{backend}` is down[ on {nodes}][: {reason}].";
     INFO "backend.unknown" BackendUnknown(service: &'a str, backend: &'a str, from: &'a str)
         "An operator has stopped the health checks of the backend."
         => "`{service}/{backend}` is not checked any more.";
-    WARN "backend.address_down" BackendAddressDown(service: &'a str, backend: &'a str, address: &'a str, reason: &'a str)
-        "This node's health checks fail for an address of the backend's name, while another one is up."
+    WARN "backend.address_down" BackendAddressDown(service: &'a str, backend: &'a str, address: &'a str, reason: &'a Confidential)
+        "This node's health checks fail for an address of the backend, while another one is up."
         => "{address} of `{service}/{backend}` is down: {reason}.";
     INFO "backend.address_up" BackendAddressUp(service: &'a str, backend: &'a str, address: &'a str)
-        "An address of the backend's name is up again."
+        "An address of the backend is up again."
         => "{address} of `{service}/{backend}` is up.";
+    INFO "backend.address_added" BackendAddressAdded(service: &'a str, backend: &'a str, address: &'a str, by: &'a str, reason: Option<&'a str>)
+        "`chinthe add` on this node has added an address to a backend."
+        => "{address} was added to `{service}/{backend}` (by {by})[: {reason}].";
+    INFO "backend.address_removed" BackendAddressRemoved(service: &'a str, backend: &'a str, address: &'a str, by: &'a str, reason: Option<&'a str>)
+        "`chinthe remove` on this node has removed an address from a backend."
+        => "{address} was removed from `{service}/{backend}` (by {by})[: {reason}].";
+    WARN "backend.address_forgotten" BackendAddressForgotten(service: &'a str, backend: &'a str, address: &'a str)
+        "An address has been down on all running nodes for its backend's `register.forget_after`, and is removed."
+        => "{address} of `{service}/{backend}` has been down for too long, and is forgotten.";
     INFO "backend.resolved" BackendResolved(service: &'a str, backend: &'a str, name: &'a str, addresses: &'a str)
         "The lookup of the backend's name has found these addresses: for the first time, other ones than before, or again after it had failed."
         => "The name of `{service}/{backend}` leads to {addresses}.";
@@ -249,10 +324,10 @@ events! {
     INFO "check.up" CheckUp(check: &'a str, from: &'a str)
         "A `[[check]]` succeeds."
         => "The check `{check}` succeeds[ on {nodes}].";
-    WARN "check.down" CheckDown(check: &'a str, from: &'a str, reason: &'a str)
+    WARN "check.down" CheckDown(check: &'a str, from: &'a str, reason: &'a Confidential)
         "A `[[check]]` fails."
         => "The check `{check}` fails[ on {nodes}]: {reason}.";
-    WARN "notify.failed" NotifyFailed(vip: &'a str, state: &'a str, reason: &'a str)
+    WARN "notify.failed" NotifyFailed(vip: &'a str, state: &'a str, reason: &'a Confidential)
         "A command of `notify` has failed, was refused, or was killed."
         => "`notify` of `{vip}` has failed for {state}: {reason}.";
 
@@ -266,7 +341,7 @@ events! {
         "The configuration file has another weight for a backend, or a removed backend has returned with another address. That has ended its override."
         => "A change of the file has ended the override of `{target}` ({value}[, owner {owner}]).";
     INFO "client.blocked" ClientBlocked(client: &'a str, service: Option<&'a str>, duration: &'a str, by: &'a str, reason: Option<&'a str>, owner: Option<&'a str>)
-        "An operator has blocked a client on this node. Only the log, the admin socket and clients with the token get `client` and `reason`."
+        "An operator has blocked a client on this node. Only the log and readers with the right `read` get `client` and `reason`."
         => "An operator has blocked `{client}`[ in `{service}`] ({duration}, by {by}[, owner {owner}])[: {reason}].";
     INFO "client.unblocked" ClientUnblocked(client: &'a str, service: Option<&'a str>, by: Option<&'a str>, reason: Option<&'a str>, owner: Option<&'a str>)
         "An operator has ended a block on this node. Without `by`, the time of `--for` is over."

@@ -293,9 +293,13 @@ impl<S: Subscriber> Layer<S> for LogLayer {
     }
 
     fn on_event(&self, event: &tracing::Event<'_>, context: Context<'_, S>) {
-        let record = Record::new(event);
+        let mut record = Record::new(event);
         if self.filter.enabled(event.metadata(), context) {
+            let brief = record.take_brief();
             self.lines.write(&record);
+            record
+                .fields
+                .extend(brief.map(|brief| (super::event::BRIEF.to_owned(), brief)));
         }
         self.events.send(record);
     }

@@ -8,8 +8,9 @@ use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
-use super::event::{BLOCKS, EVENTS, EventDescription, LEFT_OUT, NODE};
+use super::event::{BLOCKS, BRIEF, EVENTS, EventDescription, LEFT_OUT, NODE};
 use chinthe_config::printable;
+use chinthe_core::NOT_SHOWN;
 
 /// One record of the log.
 #[derive(Debug, Clone, PartialEq)]
@@ -106,8 +107,31 @@ impl Record {
         name.starts_with(BLOCKS)
     }
 
-    /// Removes the address of a client, and the reason of its block, which may repeat it.
-    pub(crate) fn hide_client(&mut self) {
+    /// The service that the event is about.
+    pub(crate) fn service(&self) -> Option<&str> {
+        self.fields.get("service").and_then(Value::as_str)
+    }
+
+    /// Removes and returns the brief wording of the event's confidential field.
+    pub(crate) fn take_brief(&mut self) -> Option<Value> {
+        self.fields.shift_remove(BRIEF)
+    }
+
+    /// Leaves what a reader without a right gets: the brief wording of a confidential field, and neither
+    /// the address of a client nor the reason of its block, which may repeat it.
+    pub(crate) fn conceal(&mut self) {
+        let brief = self.take_brief().unwrap_or_else(|| NOT_SHOWN.into());
+        let Some(event) = EventDescription::of(self.name()) else {
+            // The event is from a later version, which alone knows what is confidential in it.
+            return self
+                .fields
+                .retain(|name, _| [NODE, RUN, SEQUENCE].contains(&&**name));
+        };
+        for (name, value) in &mut self.fields {
+            if (event.is_confidential)(name) {
+                value.clone_from(&brief);
+            }
+        }
         if self.name().starts_with(BLOCKS) {
             self.fields.insert("client".into(), "a client".into());
             self.fields.shift_remove("reason");

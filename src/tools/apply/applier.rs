@@ -118,7 +118,7 @@ struct Applier {
 }
 
 /// The addresses at which this node's daemon may answer.
-struct LocalDaemon(Vec<ServerAddress>);
+struct LocalDaemon(Vec<AdminServer>);
 
 impl LocalDaemon {
     /// The daemon of the node's file. That may have been edited in place, so the socket of the new
@@ -131,14 +131,28 @@ impl LocalDaemon {
         let new_socket = new.and_then(|config| config.admin.socket.clone());
         let default_socket = installed.is_none().then(|| DEFAULT_SOCKET.into());
         let sockets = new_socket.into_iter().chain(default_socket);
-        Self(sockets.map(ServerAddress::Socket).chain(own).collect())
+        // Without the token, the trial would get no clients.
+        let token_file = installed
+            .or(new)
+            .and_then(|one| one.admin.token_file.as_ref());
+        let server = |address| {
+            let file = token_file.filter(|_| matches!(address, ServerAddress::Tcp(..)));
+            let token = file.and_then(|path| admin::read_token(path, files::open(path)).ok());
+            AdminServer::new(address, Vec::new(), token)
+        };
+        Self(
+            sockets
+                .map(ServerAddress::Socket)
+                .chain(own)
+                .map(server)
+                .collect(),
+        )
     }
 
     fn find(&self) -> Option<(AdminServer, Baseline)> {
-        self.0.iter().find_map(|address| {
-            let server = address.clone().into();
-            let baseline = admin::fetch_baseline(&server).ok()?;
-            Some((server, baseline))
+        self.0.iter().find_map(|server| {
+            let baseline = admin::fetch_baseline(server).ok()?;
+            Some((server.clone(), baseline))
         })
     }
 
@@ -155,7 +169,7 @@ impl LocalDaemon {
         };
         self.0
             .iter()
-            .any(|server| matches!(server, ServerAddress::Socket(path) if accepts(path)))
+            .any(|server| matches!(&server.address, ServerAddress::Socket(path) if accepts(path)))
     }
 }
 

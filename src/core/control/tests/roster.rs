@@ -58,6 +58,7 @@ impl TestNode {
                 .map(|record| (MemberId(record.name[2..].parse().unwrap()), record.clone()))
                 .collect(),
             orphaned_overrides: other.core.orphaned_overrides(),
+            dead_addresses: other.core.dead_addresses(),
             admin: None,
         };
         self.handle(Input::Gossip {

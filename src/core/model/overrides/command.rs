@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::{AdminState, Override, OverrideStamp, OverrideTarget, OverrideValue, Overrides, Owner};
+use super::{
+    AdminState, Caller, Override, OverrideKind, OverrideStamp, OverrideTarget, OverrideValue,
+    Overrides, Owner,
+};
 use crate::model::{Settings, Time};
 
 /// An entry of the table, with its target.
@@ -18,6 +21,8 @@ pub struct OverrideCommand {
     pub target: OverrideTarget,
     /// At most one of each kind. All of them are set, or none.
     pub values: Vec<OverrideValue>,
+    /// Further backends and addresses, whose weights change at the same moment.
+    pub further_weights: Vec<(OverrideTarget, Option<u16>)>,
     /// The owner that gives the command.
     pub owner: Owner,
     /// `--for`
@@ -32,11 +37,15 @@ pub struct OverrideCommand {
     pub reason: String,
 }
 
-/// Why a command changes nothing. `--force` overcomes each reason but the first.
+/// Why a command changes nothing. `--force` overcomes each reason but the first three.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CommandRefusal {
     /// More than [`MAX_OVERRIDES`](super::MAX_OVERRIDES) would apply.
     TooMany,
+    /// The backend would have more than [`MAX_GROUP_ADDRESSES`](crate::MAX_GROUP_ADDRESSES).
+    GroupIsFull,
+    /// The backends would have more than [`MAX_CLUSTER_ADDRESSES`](crate::MAX_CLUSTER_ADDRESSES).
+    TooManyAddresses,
     /// The command would replace this override by one that ends sooner.
     Shortens(Box<TargetedOverride>),
     /// The command would replace this maintenance by a drain.
@@ -72,6 +81,7 @@ impl OverrideCommand {
         Self {
             target,
             values: vec![value],
+            further_weights: Vec::new(),
             owner,
             duration: None,
             close_after: None,
@@ -81,6 +91,13 @@ impl OverrideCommand {
         }
     }
 
+    /// Each target with a value that it gets.
+    pub fn changes(&self) -> impl Iterator<Item = (&OverrideTarget, OverrideValue)> {
+        let own = self.values.iter().map(|value| (&self.target, *value));
+        let further = self.further_weights.iter();
+        own.chain(further.map(|(target, weight)| (target, OverrideValue::Weight(*weight))))
+    }
+
     /// Whether another node's command could make this one harmful. It then has to wait for its node's
     /// turn (`src/cluster/PROTOCOL.md`).
     pub fn needs_turn(&self) -> bool {
@@ -88,9 +105,9 @@ impl OverrideCommand {
         !self.force && (blocks || self.takes_out())
     }
 
-    /// Whether the backend or node gets no new clients afterwards.
+    /// Whether the command keeps new clients from a backend or node that stays.
     pub(crate) fn takes_out(&self) -> bool {
-        self.values.iter().any(|value| {
+        self.changes().any(|(_, value)| {
             matches!(
                 value,
                 OverrideValue::State(AdminState::Drain | AdminState::Maint)
@@ -108,41 +125,57 @@ impl OverrideCommand {
         now: Time,
         wall_clock: u64,
     ) -> Result<Vec<TargetedOverride>, CommandRefusal> {
-        if !table.has_room_for(&self.target, &self.values, &self.owner, now) {
+        if !table.has_room_for(&self.target, self.changes(), &self.owner, now) {
             return Err(CommandRefusal::TooMany);
         }
         let (mut changes, writer) = (Vec::new(), settings.me);
-        for &value in &self.values {
+        for (target, value) in self.changes() {
             let owner = value.kind().has_owner().then_some(&self.owner);
-            let applying = table.applying_in(&settings.services, &self.target, value.kind(), now);
+            let applying = table.applying_in(&settings.services, target, value.kind(), now);
             if !value.is_default() {
                 self.check_replacement(applying, value, owner, now)?;
             } else if owner.is_some() {
                 let ends = self.further_ends(applying)?.into_iter();
                 changes.extend(ends.map(|(target, owner)| (target, owner, value)));
+            } else if value == OverrideValue::Registered(false) {
+                // The next server with this address is another one.
+                for (target, entry) in table.ending_with(target, now) {
+                    changes.push((
+                        target,
+                        entry.owner.as_ref(),
+                        entry.value.kind().default_value(),
+                    ));
+                }
             }
-            changes.push((&self.target, owner, value));
+            changes.push((target, owner, value));
         }
         let first = table.next_stamp(wall_clock, writer).milliseconds;
-        let entry =
-            |((target, owner, value), milliseconds): ((&OverrideTarget, Option<&Owner>, _), _)| {
-                let stamp = OverrideStamp {
-                    milliseconds,
-                    writer,
-                };
-                let entry = Override {
-                    owner: owner.cloned(),
-                    expires_unix_ms: (self.duration)
-                        .map(|duration| wall_clock.saturating_add(duration.as_millis() as u64)),
-                    expires_at: self.duration.map(|duration| now + duration),
-                    author: self.author.clone(),
-                    reason: self.reason.clone(),
-                    close_after: (self.close_after)
-                        .filter(|_| matches!(value, OverrideValue::State(_))),
-                    ..Override::new(value, stamp)
-                };
-                (target.clone(), entry)
+        let entry = |((target, owner, value), milliseconds): (
+            (&OverrideTarget, Option<&Owner>, OverrideValue),
+            _,
+        )| {
+            let stamp = OverrideStamp {
+                milliseconds,
+                writer,
             };
+            let entry = Override::new(value, stamp);
+            // There are thousands of addresses, so only the event has the author and the reason.
+            if value.kind() == OverrideKind::Registered {
+                return (target.clone(), entry);
+            }
+            let entry = Override {
+                owner: owner.cloned(),
+                expires_unix_ms: (self.duration)
+                    .map(|duration| wall_clock.saturating_add(duration.as_millis() as u64)),
+                expires_at: self.duration.map(|duration| now + duration),
+                author: self.author.clone(),
+                reason: self.reason.clone(),
+                close_after: (self.close_after)
+                    .filter(|_| matches!(value, OverrideValue::State(_))),
+                ..entry
+            };
+            (target.clone(), entry)
+        };
         Ok(changes.into_iter().zip(first..).map(entry).collect())
     }
 
@@ -187,9 +220,14 @@ impl OverrideCommand {
         &'a self,
         applying: Vec<(&'a OverrideTarget, &'a Override)>,
     ) -> Result<BTreeSet<(&'a OverrideTarget, Option<&'a Owner>)>, CommandRefusal> {
-        let (ended, others): (Vec<_>, Vec<_>) = applying.into_iter().partition(|(_, entry)| {
-            self.force || (entry.owner.as_ref()).is_none_or(|owner| *owner == self.owner)
-        });
+        let is_own = |entry: &Override| match &entry.owner {
+            Some(owner) => *owner == self.owner,
+            // Its author had all rights.
+            None => !matches!(self.owner.caller, Caller::NamedToken(_)),
+        };
+        let (ended, others): (Vec<_>, Vec<_>) = applying
+            .into_iter()
+            .partition(|(_, entry)| self.force || is_own(entry));
         if ended.is_empty() && !others.is_empty() {
             let copies = others
                 .into_iter()

@@ -1,5 +1,5 @@
 //! Operator overrides: drained or paused backends and nodes, weights, VIPs that are pinned to a
-//! node, and blocked clients.
+//! node, and blocked clients. The addresses that commands add to backends are rows of the same table.
 //!
 //! Every node has all overrides, stores them on its disk, and passes them on. Of two overrides for the
 //! same target, kind and owner the one with the later stamp applies, also if it arrives first. So all
@@ -50,7 +50,7 @@ pub enum OverrideTarget {
     Node { node: String },
     /// The VIP with this name.
     Vip { vip: String },
-    /// One address of a backend's DNS name. It is independent of the overrides of its backend.
+    /// One address of a backend that can have several. It is independent of the overrides of its backend.
     Address {
         service: String,
         backend: String,
@@ -115,12 +115,22 @@ impl OverrideTarget {
         }
     }
 
+    /// The only service that the target concerns.
+    pub fn service(&self) -> Option<&str> {
+        match self {
+            Self::Backend { service, .. } | Self::Address { service, .. } => Some(service),
+            Self::Client { service, .. } => service.as_deref(),
+            Self::Everywhere { .. } | Self::Node { .. } | Self::Vip { .. } => None,
+        }
+    }
+
     /// Whether the target is that of a block.
     pub const fn is_client(&self) -> bool {
         matches!(self, Self::Client { .. })
     }
 
-    pub(crate) const fn is_backend(&self) -> bool {
+    /// Whether the target is a backend, or one of its addresses.
+    pub const fn is_backend(&self) -> bool {
         matches!(
             self,
             Self::Backend { .. } | Self::Everywhere { .. } | Self::Address { .. }
@@ -139,9 +149,22 @@ pub enum OverrideKind {
     Holder,
     /// Whether a client is refused.
     Blocked,
+    /// Whether a backend with `register` has an address.
+    Registered,
 }
 
 impl OverrideKind {
+    /// The value that ends an override of this kind.
+    pub(crate) const fn default_value(self) -> OverrideValue {
+        match self {
+            Self::State => OverrideValue::State(AdminState::Ready),
+            Self::Weight => OverrideValue::Weight(None),
+            Self::Holder => OverrideValue::Holder(None),
+            Self::Blocked => OverrideValue::Blocked(false),
+            Self::Registered => OverrideValue::Registered(false),
+        }
+    }
+
     /// Whether each owner has its own override of this kind. Otherwise the last command wins.
     pub const fn has_owner(self) -> bool {
         matches!(self, Self::State | Self::Blocked)
@@ -159,6 +182,8 @@ pub enum OverrideValue {
     Holder(Option<MemberId>),
     /// Whether a client is refused.
     Blocked(bool),
+    /// Whether a backend with `register` has the address.
+    Registered(bool),
 }
 
 impl OverrideValue {
@@ -171,6 +196,7 @@ impl OverrideValue {
                 | Self::Weight(None)
                 | Self::Holder(None)
                 | Self::Blocked(false)
+                | Self::Registered(false)
         )
     }
 
@@ -181,6 +207,7 @@ impl OverrideValue {
             Self::Weight(_) => OverrideKind::Weight,
             Self::Holder(_) => OverrideKind::Holder,
             Self::Blocked(_) => OverrideKind::Blocked,
+            Self::Registered(_) => OverrideKind::Registered,
         }
     }
 }
@@ -229,8 +256,8 @@ pub struct Override {
     pub value: OverrideValue,
     /// When and where the override was made.
     pub stamp: OverrideStamp,
-    /// `None` for a weight and a move. Any owner can end a drain, a maintenance or a block without one,
-    /// which comes from the stored format 1.
+    /// `None` for a weight and a move. Any owner but a named token can end a drain, a maintenance or a
+    /// block without one, which comes from the stored format 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
     /// When the override expires, in milliseconds since the Unix epoch on its writer's clock.
@@ -279,12 +306,7 @@ impl Override {
     /// stamp. All nodes derive the same tombstone, and each later command of an operator replaces
     /// it.
     pub(crate) fn to_tombstone(&self) -> Self {
-        let value = match self.value.kind() {
-            OverrideKind::State => OverrideValue::State(AdminState::Ready),
-            OverrideKind::Weight => OverrideValue::Weight(None),
-            OverrideKind::Holder => OverrideValue::Holder(None),
-            OverrideKind::Blocked => OverrideValue::Blocked(false),
-        };
+        let value = self.value.kind().default_value();
         let stamp = OverrideStamp {
             milliseconds: self.stamp.milliseconds.saturating_add(1),
             writer: NO_WRITER,

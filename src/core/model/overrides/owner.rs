@@ -15,6 +15,8 @@ pub enum Caller {
     Socket,
     /// The sender has the token of `admin.token_file`.
     Token,
+    /// The sender has the `[[admin.token]]` with this name.
+    NamedToken(String),
 }
 
 /// The person or program that has set an override. An owner is the same on all nodes.
@@ -27,13 +29,14 @@ pub struct Owner {
     pub label: String,
 }
 
-/// Such as `socket:alice`, or `token` without a label.
+/// Such as `socket:alice`, `token` without a label, or `token/pipeline:job-7`.
 impl fmt::Display for Owner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self.caller {
-            Caller::Socket => "socket",
-            Caller::Token => "token",
-        })?;
+        match &self.caller {
+            Caller::Socket => f.write_str("socket")?,
+            Caller::Token => f.write_str("token")?,
+            Caller::NamedToken(name) => write!(f, "token/{name}")?,
+        }
         if self.label.is_empty() {
             return Ok(());
         }

@@ -46,7 +46,7 @@ pub struct StoredOverrides {
     pub stored_unix_ms: u64,
     /// Which overrides the node has ever had.
     pub history: OverrideHistory,
-    /// The overrides, and the latest ends.
+    /// The overrides, the registered addresses, and the latest ends.
     pub overrides: Vec<PortableOverride>,
     /// With these, a start notices a change of the configuration as a reload does.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -93,7 +93,7 @@ impl StoredOverrides {
         Self {
             stored_unix_ms: wall_clock,
             history: overrides.history().clone(),
-            overrides: overrides.iter().map(copy).collect(),
+            overrides: overrides.rows().map(copy).collect(),
             backends: overrides.configured.clone(),
         }
     }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Bound::{Included, Unbounded};
+use std::sync::Arc;
 
 use ipnet::IpNet;
 
@@ -14,7 +15,7 @@ use super::{
     AdminState, ConfiguredBackend, Override, OverrideHistory, OverrideKind, OverrideStamp,
     OverrideTarget, OverrideValue, Owner,
 };
-use crate::model::{MemberId, ServiceSettings, Time};
+use crate::model::{MAX_CLUSTER_ADDRESSES, MemberId, ServiceSettings, Time};
 
 /// How many overrides of backends can apply at a time, and how many blocks. Those of nodes and VIPs
 /// don't count.
@@ -24,6 +25,10 @@ pub const MAX_OVERRIDES: usize = 1000;
 pub const MAX_TABLE_ENTRIES: usize = 6000;
 /// This many entries of a full half are left for nodes and VIPs.
 const RESERVED_ENTRIES: usize = 300;
+/// The bound of the registered addresses, with room for both sides of a partition and for the ends.
+const MAX_ADDRESS_ROWS: usize = 2 * MAX_CLUSTER_ADDRESSES + 1000;
+/// How many of the latest rows without room a table remembers.
+const REMEMBERED_REFUSALS: usize = 1000;
 
 /// The state and the weight that operators have set for single addresses of a backend.
 pub type AddressOverrides = BTreeMap<SocketAddr, (AdminState, Option<u16>)>;
@@ -36,6 +41,10 @@ type Key = (OverrideTarget, OverrideKind, Option<Owner>);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Overrides {
     entries: BTreeMap<Key, Override>,
+    /// The rows of the kind `Registered`. They are many, so they are apart, and copies share them.
+    addresses: Arc<BTreeMap<Key, Override>>,
+    /// The rows for which the table had no room. Its history has seen them, but they don't apply.
+    refused: BTreeSet<OverrideStamp>,
     pub(crate) history: OverrideHistory,
     /// The latest drain of a node whose drains don't apply for now.
     pub(crate) suspended: Option<OverrideStamp>,
@@ -65,18 +74,27 @@ impl Overrides {
     pub fn insert_if_newer(&mut self, target: OverrideTarget, entry: Override) -> bool {
         let kind = entry.value.kind();
         let key = (target, kind, entry.owner.clone());
-        if let Some(known) = self.entries.get_mut(&key)
-            && known.stamp == entry.stamp
-        {
-            return known.complete_from(&entry);
+        let own = self.rows_of(kind).get(&key);
+        if let Some(known) = own.filter(|known| known.stamp == entry.stamp) {
+            // Only an entry with an expiry can be completed, and an address has none.
+            return known.is_expiry_estimated
+                && (self.entries.get_mut(&key)).is_some_and(|known| known.complete_from(&entry));
         }
         let for_all = self.for_all_services(&key).filter(|_| key.0.is_backend());
-        let known = self.entries.get(&key).or(for_all);
-        let is_replaced = known.is_some_and(|known| known.stamp > entry.stamp);
-        let is_full = !self.entries.contains_key(&key) && self.is_full_for(&key.0);
-        if is_replaced || is_full || self.history.has_evicted(entry.stamp) {
+        let is_replaced = own
+            .or(for_all)
+            .is_some_and(|known| known.stamp > entry.stamp);
+        if is_replaced || self.history.has_evicted(entry.stamp) {
             return false;
         }
+        if own.is_none() && self.is_full_for(&key) {
+            self.refused.insert(entry.stamp);
+            if self.refused.len() > REMEMBERED_REFUSALS {
+                self.refused.pop_first();
+            }
+            return false;
+        }
+        self.refused.remove(&entry.stamp);
         if matches!(key.0, OverrideTarget::Everywhere { .. }) {
             self.entries.retain(|(other, other_kind, owner), earlier| {
                 !(key.0.includes(other)
@@ -84,11 +102,38 @@ impl Overrides {
                     && earlier.stamp < entry.stamp)
             });
         }
-        self.entries.insert(key, entry);
+        self.rows_of_mut(kind).insert(key, entry);
         true
     }
 
-    fn is_full_for(&self, target: &OverrideTarget) -> bool {
+    fn rows_of(&self, kind: OverrideKind) -> &BTreeMap<Key, Override> {
+        match kind {
+            OverrideKind::Registered => &self.addresses,
+            _ => &self.entries,
+        }
+    }
+
+    fn rows_of_mut(&mut self, kind: OverrideKind) -> &mut BTreeMap<Key, Override> {
+        match kind {
+            OverrideKind::Registered => Arc::make_mut(&mut self.addresses),
+            _ => &mut self.entries,
+        }
+    }
+
+    fn keyed_rows(&self) -> impl Iterator<Item = (&Key, &Override)> {
+        self.entries.iter().chain(&*self.addresses)
+    }
+
+    fn remove_rows(&mut self, keys: &[Key]) {
+        for key in keys {
+            self.rows_of_mut(key.1).remove(key);
+        }
+    }
+
+    fn is_full_for(&self, (target, kind, _): &Key) -> bool {
+        if *kind == OverrideKind::Registered {
+            return self.addresses.len() >= MAX_ADDRESS_ROWS;
+        }
         let room = MAX_TABLE_ENTRIES / 2 - usize::from(target.is_backend()) * RESERVED_ENTRIES;
         let same_half = self
             .iter()
@@ -104,11 +149,14 @@ impl Overrides {
         history: &OverrideHistory,
         stamps: &BTreeSet<OverrideStamp>,
     ) -> bool {
-        let before = (self.entries.len(), self.history.clone());
-        self.entries
-            .retain(|_, entry| !history.has_evicted(entry.stamp) || stamps.contains(&entry.stamp));
+        let ended = self.keyed_rows().filter(|(_, entry)| {
+            history.has_evicted(entry.stamp) && !stamps.contains(&entry.stamp)
+        });
+        let ended: Vec<_> = ended.map(|(key, _)| key.clone()).collect();
+        self.remove_rows(&ended);
+        let before = self.history.clone();
         self.history.merge(history);
-        before != (self.entries.len(), self.history.clone())
+        !ended.is_empty() || before != self.history
     }
 
     /// Removes the entries without an effect, except for the latest `kept` ones. Returns whether
@@ -120,19 +168,19 @@ impl Overrides {
         let may_last = |entry: &Override| {
             entry.is_expiry_estimated && entry.expires_unix_ms > Some(last_command)
         };
-        let obsolete = (self.entries.iter())
+        let obsolete = self
+            .keyed_rows()
             .filter(|(key, entry)| !may_last(entry) && !self.has_effect(key, entry, now));
         let mut obsolete: Vec<_> = obsolete.map(|(key, entry)| (entry.stamp, key)).collect();
         obsolete.sort_unstable();
         obsolete.truncate(obsolete.len().saturating_sub(kept));
-        let Some((latest, _)) = obsolete.last() else {
+        let Some(&(latest, _)) = obsolete.last() else {
             return false;
         };
-        self.history.record_eviction(*latest);
+
         let keys: Vec<_> = obsolete.into_iter().map(|(_, key)| key.clone()).collect();
-        for key in &keys {
-            self.entries.remove(key);
-        }
+        self.history.record_eviction(latest);
+        self.remove_rows(&keys);
         true
     }
 
@@ -154,7 +202,7 @@ impl Overrides {
     /// The logical time for a new operator override. It is later than that of all known overrides,
     /// even if the wall clock was set back. `wall_clock` is in milliseconds since the Unix epoch.
     pub fn next_stamp(&self, wall_clock: u64, writer: MemberId) -> OverrideStamp {
-        let stamps = self.entries.values().map(|entry| entry.stamp.milliseconds);
+        let stamps = self.rows().map(|(_, entry)| entry.stamp.milliseconds);
         let latest = stamps.fold(self.history.latest(), u64::max);
         OverrideStamp {
             milliseconds: wall_clock.max(latest.saturating_add(1)),
@@ -162,12 +210,12 @@ impl Overrides {
         }
     }
 
-    /// Whether no more than [`MAX_OVERRIDES`] apply after `owner` has given `target` these
-    /// `values`. An end and a change of an override in force always have room.
-    pub(super) fn has_room_for(
+    /// Whether no more than [`MAX_OVERRIDES`] apply after `owner` has made these `changes`, whose targets
+    /// are of the same kind as `target`. An end and a change of an override in force always have room.
+    pub(super) fn has_room_for<'a>(
         &self,
         target: &OverrideTarget,
-        values: &[OverrideValue],
+        changes: impl Iterator<Item = (&'a OverrideTarget, OverrideValue)>,
         owner: &Owner,
         now: Time,
     ) -> bool {
@@ -178,11 +226,13 @@ impl Overrides {
                     .get(key)
                     .is_some_and(|one| one.is_in_force(now))
         };
-        let is_added = |value: &&OverrideValue| {
+        let is_added = |(target, value): &(&OverrideTarget, OverrideValue)| {
             let owner = value.kind().has_owner().then(|| owner.clone());
-            !value.is_default() && !in_force(&(target.clone(), value.kind(), owner))
+            !value.is_default()
+                && value.kind() != OverrideKind::Registered
+                && !in_force(&((*target).clone(), value.kind(), owner))
         };
-        let added = values.iter().filter(is_added).count();
+        let added = changes.filter(is_added).count();
         let counted = self.entries.keys().filter(|key| in_force(key));
         let is_limited = target.is_backend() || target.is_client();
         !is_limited || added == 0 || counted.count() + added <= MAX_OVERRIDES
@@ -198,7 +248,7 @@ impl Overrides {
         kind: OverrideKind,
     ) -> impl Iterator<Item = (&OverrideTarget, &Override)> + use<'_> {
         let first = (target.clone(), kind, None);
-        let entries = self.entries.range(&first..);
+        let entries = self.rows_of(kind).range(&first..);
         entries
             .take_while(move |(key, _)| (&key.0, key.1) == (&first.0, kind))
             .map(|(key, entry)| (&key.0, entry))
@@ -375,29 +425,40 @@ impl Overrides {
         named
     }
 
+    /// The addresses that commands have added to a backend, in ascending order, each with its row.
+    pub fn registered<'a>(
+        &'a self,
+        service: &'a str,
+        backend: &'a str,
+    ) -> impl Iterator<Item = (SocketAddr, &'a Override)> {
+        let rows = rows_of_addresses(&self.addresses, service, backend);
+        rows.filter(|(_, entry)| !entry.value.is_default())
+    }
+
+    /// The drains, maintenances and weights in force that end when the address `target` is removed.
+    pub fn ending_with(
+        &self,
+        target: &OverrideTarget,
+        now: Time,
+    ) -> Vec<(&OverrideTarget, &Override)> {
+        let kinds = [OverrideKind::State, OverrideKind::Weight].into_iter();
+        kinds
+            .flat_map(|kind| self.applying(target, kind, now))
+            .collect()
+    }
+
     /// The overrides in force for the addresses of a backend.
     pub fn of_addresses(&self, service: &str, backend: &str, now: Time) -> AddressOverrides {
-        let first = OverrideTarget::Address {
-            service: service.into(),
-            backend: backend.into(),
-            address: (Ipv4Addr::UNSPECIFIED, 0).into(),
-        };
-        let entries = self.entries.range((first, OverrideKind::State, None)..);
-        let own = entries.map_while(|((target, ..), entry)| match target {
-            OverrideTarget::Address {
-                service: of,
-                backend: name,
-                address,
-            } if of == service && name == backend => Some((*address, entry)),
-            _ => None,
-        });
+        let own = rows_of_addresses(&self.entries, service, backend);
         let mut overrides = AddressOverrides::new();
         for (address, entry) in own.filter(|(_, entry)| entry.is_in_force(now)) {
             let (state, weight) = overrides.entry(address).or_default();
             match entry.value {
                 OverrideValue::State(value) => *state = value.max(*state),
                 OverrideValue::Weight(value) => *weight = value,
-                OverrideValue::Holder(_) | OverrideValue::Blocked(_) => {}
+                OverrideValue::Holder(_)
+                | OverrideValue::Blocked(_)
+                | OverrideValue::Registered(_) => {}
             }
         }
         overrides
@@ -443,6 +504,17 @@ impl Overrides {
             .map(|((target, ..), entry)| (target, entry))
     }
 
+    /// All that the nodes replicate and store: the overrides, and then the registered addresses.
+    pub fn rows(&self) -> impl Iterator<Item = (&OverrideTarget, &Override)> {
+        self.keyed_rows()
+            .map(|((target, ..), entry)| (target, entry))
+    }
+
+    /// Whether the table has the row with this stamp, or has had it until a later one replaced it.
+    pub fn has_taken(&self, stamp: OverrideStamp) -> bool {
+        self.history.has_seen(stamp) && !self.refused.contains(&stamp)
+    }
+
     /// Which overrides this table has ever had.
     pub fn history(&self) -> &OverrideHistory {
         &self.history
@@ -456,4 +528,26 @@ impl Overrides {
             .filter(|at| *at > now)
             .min()
     }
+}
+
+/// The `rows` for single addresses of one backend.
+fn rows_of_addresses<'a>(
+    rows: &'a BTreeMap<Key, Override>,
+    service: &'a str,
+    backend: &'a str,
+) -> impl Iterator<Item = (SocketAddr, &'a Override)> {
+    let first = OverrideTarget::Address {
+        service: service.into(),
+        backend: backend.into(),
+        address: (Ipv4Addr::UNSPECIFIED, 0).into(),
+    };
+    let rows = rows.range((first, OverrideKind::State, None)..);
+    rows.map_while(move |((target, ..), entry)| match target {
+        OverrideTarget::Address {
+            service: of,
+            backend: name,
+            address,
+        } if of == service && name == backend => Some((*address, entry)),
+        _ => None,
+    })
 }

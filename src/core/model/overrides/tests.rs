@@ -143,8 +143,8 @@ fn the_limit_refuses_only_further_overrides_of_backends_and_never_half_a_command
     let mut overrides = drains(MAX_OVERRIDES - 1);
     overrides.insert_if_newer(node, set_state(Drain, 5000, 1));
     overrides.insert_if_newer(backend("ended"), set_state(Ready, 5001, 1));
-    assert!(overrides.has_room_for(&web1(), &[drain], &anyone(), NOW));
-    assert!(!overrides.has_room_for(&web1(), &both, &anyone(), NOW));
+    assert!(overrides.fits(&web1(), &[drain]));
+    assert!(!overrides.fits(&web1(), &both));
 
     let mut full = drains(MAX_OVERRIDES + 1);
     let owned = Override {
@@ -153,15 +153,10 @@ fn the_limit_refuses_only_further_overrides_of_backends_and_never_half_a_command
     };
     full.insert_if_newer(backend("b0"), owned);
     let node = OverrideTarget::Node { node: "ha2".into() };
-    assert!(!full.has_room_for(&web1(), &[drain], &anyone(), NOW));
-    assert!(full.has_room_for(&web1(), &[OverrideValue::State(Ready)], &anyone(), NOW));
-    assert!(full.has_room_for(
-        &backend("b0"),
-        &[OverrideValue::State(Maint)],
-        &anyone(),
-        NOW
-    ));
-    assert!(full.has_room_for(&node, &[drain], &anyone(), NOW));
+    assert!(!full.fits(&web1(), &[drain]));
+    assert!(full.fits(&web1(), &[OverrideValue::State(Ready)]));
+    assert!(full.fits(&backend("b0"), &[OverrideValue::State(Maint)]));
+    assert!(full.fits(&node, &[drain]));
 }
 
 #[test]
@@ -194,14 +189,14 @@ fn blocks_and_the_overrides_of_backends_each_have_their_own_limit_and_room() {
     };
     let mut overrides = drains(MAX_TABLE_ENTRIES);
     add_blocks(&mut overrides, 0..MAX_OVERRIDES - 1);
-    assert!(overrides.has_room_for(&client(9999), &[block], &anyone(), NOW));
+    assert!(overrides.fits(&client(9999), &[block]));
     add_blocks(&mut overrides, MAX_OVERRIDES - 1..MAX_OVERRIDES);
-    assert!(!overrides.has_room_for(&client(9999), &[block], &anyone(), NOW));
+    assert!(!overrides.fits(&client(9999), &[block]));
 
     let mut overrides = Overrides::default();
     add_blocks(&mut overrides, 0..MAX_TABLE_ENTRIES / 2 + 1);
     assert_eq!(overrides.iter().count(), MAX_TABLE_ENTRIES / 2);
-    assert!(overrides.has_room_for(&web1(), &[drain], &anyone(), NOW));
+    assert!(overrides.fits(&web1(), &[drain]));
     assert!(overrides.insert_if_newer(web1(), set_state(Drain, 9000, 1)));
 }
 
@@ -332,5 +327,12 @@ proptest! {
         let mut rotated = entries.clone();
         rotated.rotate_left(start.index(entries.len()));
         prop_assert_eq!(table(entries), table(rotated));
+    }
+}
+
+impl Overrides {
+    fn fits(&self, target: &OverrideTarget, values: &[OverrideValue]) -> bool {
+        let changes = values.iter().map(|value| (target, *value));
+        self.has_room_for(target, changes, &anyone(), NOW)
     }
 }

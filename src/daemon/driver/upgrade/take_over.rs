@@ -177,7 +177,7 @@ fn report_upgrade(driver: &mut Driver, state: &UpgradeState, verdict: &FileVerdi
         driver.report.metrics.reloaded(true);
         Event::ConfigReloaded {
             config: &driver.node.digest,
-            changed,
+            changed: &changed.as_str().into(),
             by,
         }
         .emit();

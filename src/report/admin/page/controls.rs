@@ -116,7 +116,7 @@ pub(super) fn forms(has_token: bool) -> Markup {
                 }
                 button #forget type="button" { "Forget the token" }
             } @else {
-                small { "No actions: " code { "admin.token_file" } " is not set on this node, or this port is read-only." }
+                small { "No actions: this node has neither " code { "[[admin.token]]" } " nor " code { "admin.token_file" } ", or this port is read-only." }
             }
             label { "Find a backend " input #filter type="search" autocomplete="off"; }
         }

@@ -69,7 +69,7 @@ function filter(page) {
 
 async function fetchPage(headers, path = '/') {
   const answer = await fetch(path, { headers, cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT_MS) });
-  if (!answer.ok) throw new Error(answer.statusText);
+  if (!answer.ok) throw Object.assign(new Error(answer.statusText), { status: answer.status });
   return new DOMParser().parseFromString(await answer.text(), 'text/html');
 }
 
@@ -297,8 +297,8 @@ async function tryToken(value) {
     }
     setToken(value);
     showResult('', 'good');
-  } catch {
-    showResult('No answer from this node.', 'bad');
+  } catch (error) {
+    showResult(error.status === 401 ? 'Refused: the token is wrong.' : 'No answer from this node.', 'bad');
   }
 }
 

@@ -335,7 +335,7 @@ fn backend_table(
                             @if is_silent(service, backend, status) { " " span.differs { "no replies" } }
                             @if backend.is_disputed() { " " span.differs { "cluster: " (backend.agreed.as_str()) } }
                             @if !backend.lost_on.is_empty() { " " span.differs { "lost on " (backend.lost_on.iter().cloned().collect::<Vec<_>>().join(", ")) } }
-                            @if let Some(reason) = &backend.reason { " " small { (reason) } }
+                            @if let Some(reason) = &backend.reason { " " small { (&**reason) } }
                         }
                         td.views data-label="Nodes" { (view_counts(backend)) }
                         td data-label="Admin" { (admin_state(backend.admin)) }

@@ -314,6 +314,7 @@ fn each_override_has_its_author_and_its_reason_as_text() {
     let mut status = status();
     let entry = |number| crate::status::Override {
         owner: None,
+        service: None,
         is_block: false,
         target: format!("myweb/web{number}"),
         setting: "maint".into(),

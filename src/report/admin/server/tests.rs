@@ -41,6 +41,7 @@ struct TestDaemon {
     metrics: String,
     /// The age of the status that the daemon returns, in milliseconds.
     age_ms: u64,
+    tokens: Vec<chinthe_config::Token>,
 }
 
 impl Default for TestDaemon {
@@ -48,6 +49,7 @@ impl Default for TestDaemon {
         Self {
             metrics: "metric 1\n".to_owned(),
             age_ms: 100,
+            tokens: Vec::new(),
         }
     }
 }
@@ -76,6 +78,10 @@ impl Daemon for TestDaemon {
             status.problems.push(hang);
         }
         status
+    }
+
+    fn tokens(&self) -> Vec<chinthe_config::Token> {
+        self.tokens.clone()
     }
 
     fn metrics(&self, _format: MetricsFormat, _requests: RequestCounts) -> Vec<String> {
@@ -144,9 +150,10 @@ impl Server {
     fn with(
         name: &str,
         limits: Limits,
-        daemon: TestDaemon,
-        token: Option<crate::admin::Token>,
+        mut daemon: TestDaemon,
+        token: Option<chinthe_config::Token>,
     ) -> Self {
+        daemon.tokens.extend(token);
         let directory =
             std::env::temp_dir().join(format!("chinthe-admin-{name}-{}", std::process::id()));
         let socket = directory.join("admin.sock");
@@ -161,7 +168,6 @@ impl Server {
         let sources = Sources {
             daemon: Box::new(daemon),
             events,
-            token,
             names: HostNames::new(&["x"], ""),
         };
         let (stop, stopped) = oneshot::channel();

@@ -147,6 +147,10 @@ fn describe_failure(
             "look at the backend's log; if the answer is right, correct the `check`, or set `tests_role = true` in it if replicas are meant to fail it",
         ),
         CheckFailure::TlsRefused => (plain, TLS_REFUSED_HINT),
+        CheckFailure::Loop => (
+            plain,
+            "the address is a VIP or a node, at a port of the proxy, so connections would go in a circle; use the address of the real server",
+        ),
         CheckFailure::Tls(_) => (
             plain,
             "look at the backend's TLS settings, and at `port` and `server_name` of the `check`",
@@ -154,6 +158,7 @@ fn describe_failure(
         CheckFailure::Resources
         | CheckFailure::Closed
         | CheckFailure::Agent(_)
+        | CheckFailure::NoAddress
         | CheckFailure::Other => (plain, LOOK),
     };
     (format!(": {reason}"), hint.to_owned())
@@ -172,6 +177,10 @@ pub(super) fn describe_unusable(why: Unusable) -> (&'static str, &'static str) {
         Unusable::Down => (
             "is down",
             "repair a backend that is down; the status lists each one with the reason",
+        ),
+        Unusable::Empty => (
+            "has no address",
+            "`chinthe add SERVICE/BACKEND/ADDRESS` adds one; `chinthe events` shows which were removed",
         ),
         Unusable::Unchecked => (
             "has not been checked yet",

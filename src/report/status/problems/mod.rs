@@ -21,6 +21,7 @@
     reason = "the table of problems passes each field by reference"
 )]
 
+mod conceal;
 mod message;
 
 mod backend;
@@ -37,6 +38,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use self::backend::TLS_REFUSED_HINT;
@@ -44,6 +46,7 @@ pub use self::check::HIDDEN_PROCESS_HINT;
 pub use self::node::describe_program_missing_addresses;
 pub use self::vip::{describe_shortage, describe_silent_network};
 
+use self::conceal::Conceal;
 use self::message::Wording;
 use super::phrases::Excerpt;
 use super::problem_details::{
@@ -51,8 +54,7 @@ use super::problem_details::{
     PathFault, Peer, Unusable, WrongEntry,
 };
 use super::subject::{Subject, SubjectKind};
-use chinthe_config::Failure;
-use chinthe_config::Invisible;
+use chinthe_config::{Confidential, Failure, Invisible};
 use chinthe_core::guard::OptionalKernelFeature;
 use chinthe_core::{CheckFailure, CommandFailure, Mac};
 use chinthe_wire::seal::Reject;
@@ -101,6 +103,14 @@ macro_rules! problems {
                 }
             }
 
+            /// Removes from each field what only readers with the right `read` get.
+            pub(super) fn conceal(&mut self) {
+                match self {
+                    $(Self::$kind { $($field),* } => { $(Conceal::conceal($field);)* })*
+                    Self::Other(_) => {}
+                }
+            }
+
             /// The message and the hint of the problem if `node` reports it.
             pub(super) fn wording(&self, node: &str) -> Wording {
                 match self {
@@ -111,7 +121,7 @@ macro_rules! problems {
         }
 
         /// The kinds of problems, the most urgent first.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
         pub enum ProblemKind {
             $(#[doc = $meaning] #[serde(rename = $name)] $kind,)*
             /// A kind that only newer versions know.
@@ -246,7 +256,7 @@ problems! {
     OutOfResources() "out_of_resources" Degraded Gossiped after 0 s:
         "A node has no file descriptor or memory left."
         => node::out_of_resources;
-    ConnectionLimit(service: String, main_source: Option<String>, is_own_limit: bool, #[serde(default)] full_backends: Option<FullBackends>) "connection_limit" Degraded Gossiped after 1 s:
+    ConnectionLimit(service: String, main_source: Option<Confidential>, is_own_limit: bool, #[serde(default)] full_backends: Option<FullBackends>) "connection_limit" Degraded Gossiped after 1 s:
         "A service or a node has as many connections as it may have, or backends at their `max_connections` have turned a client away."
         => service::connection_limit;
     PortFull(service: String) "port_full" Degraded Gossiped after 4 s:
@@ -255,7 +265,7 @@ problems! {
     BackendRefuses(backend: BackendName, only_at: Option<SocketAddr>, is_silent: bool) "backend_refuses" Degraded Gossiped after 0 s:
         "A backend counts as up, but has served no client for 10 s: all connects have failed, or ten clients in a row have sent something and got no byte."
         => backend::backend_refuses;
-    NotifyFailed(vip: String, reason: String) "notify_failed" Degraded Gossiped after 0 s:
+    NotifyFailed(vip: String, reason: Confidential) "notify_failed" Degraded Gossiped after 0 s:
         "A command of `notify` has failed for the present state of its VIP, and has not succeeded since."
         => vip::notify_failed;
     CheckFails(check: String, checked: Checked, failure: Option<CommandFailure>, passes_only_on_holder: bool) "check_fails" Degraded Gossiped after 0 s:
@@ -270,7 +280,7 @@ problems! {
     LookupFails(backend: BackendName, name: String, reason: String) "lookup_fails" Degraded Gossiped after 5 s:
         "The name of a backend does not resolve. Its last addresses stay in use until the daemon restarts."
         => backend::lookup_fails;
-    ReloadRefused(error: String) "reload_refused" Degraded Gossiped after 0 s:
+    ReloadRefused(error: Confidential) "reload_refused" Degraded Gossiped after 0 s:
         "A node has refused its new configuration and uses the old one."
         => node::reload_refused;
     StateNotStored(directory: String, error: Option<String>) "state_not_stored" Degraded Gossiped after 0 s:

@@ -69,7 +69,7 @@ pub(crate) fn forwarding_uncertain(node: &str, service: &str, chain: &str) -> Wo
 pub(crate) fn connection_limit(
     node: &str,
     service: &str,
-    main_source: &Option<String>,
+    main_source: &Option<chinthe_config::Confidential>,
     is_own_limit: &bool,
     full_backends: &Option<FullBackends>,
 ) -> Wording {

@@ -96,14 +96,19 @@ pub(super) fn find_address_problems(search: &mut Search<'_>, backend: Examined<'
     }
 }
 
-/// Reports a backend that is down, unless an operator or its check's `passes_on` explains that.
+/// Reports a backend that is down, unless it has no address, or an operator or its check's `passes_on`
+/// explains that.
 pub(super) fn find_down_backend(search: &mut Search<'_>, backend: Examined<'_>) {
     let Examined {
         service: (_, service),
         configured,
         observed,
     } = backend;
-    if observed.verdict != Verdict::Down || !backend.is_ready() || backend.belongs_elsewhere() {
+    if observed.verdict != Verdict::Down
+        || observed.endpoints.is_empty()
+        || !backend.is_ready()
+        || backend.belongs_elsewhere()
+    {
         return;
     }
     let problem = match role_mismatch_check_failure(configured, observed) {
@@ -160,7 +165,7 @@ fn add_refusals(
         only_at,
         is_silent,
     };
-    if addresses.len() == backend.observed.endpoints.len() {
+    if !addresses.is_empty() && addresses.len() == backend.observed.endpoints.len() {
         search.found.push(problem(None));
     } else {
         search
@@ -184,6 +189,7 @@ pub(super) fn why_unusable(examined: Examined<'_>) -> Unusable {
     match (backend.admin, backend.verdict) {
         (AdminState::Drain, _) => Unusable::Drained,
         (AdminState::Maint, _) => Unusable::Maintenance,
+        _ if backend.endpoints.is_empty() => Unusable::Empty,
         (_, Verdict::Down) => Unusable::Down,
         (_, Verdict::Unknown) => Unusable::Unchecked,
         _ if backend.weight == 0 => Unusable::ZeroWeight,

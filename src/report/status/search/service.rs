@@ -60,8 +60,11 @@ fn find_unusable_backends(
     gets_clients: bool,
 ) {
     let Snapshot { incidents, now, .. } = search.snapshot;
+    // A new cluster has to run before its servers can add themselves. Only a client makes that a problem.
+    let is_new =
+        !service.backends.is_empty() && service.backends.iter().all(|one| one.awaits_first_address);
     // The proxy also turns clients away if backends pass their checks but refuse connections.
-    if lacks_working_backend(service, gets_clients)
+    if !is_new && lacks_working_backend(service, gets_clients)
         || incidents.has_recent_unserved_client(service.id, *now)
     {
         let reason = |one: Examined<'_>| {

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use super::names::resolve;
 use crate::tools::doctor::{Case, Finding, Level, Topic, as_daemon};
-use chinthe_config::{self as config, Backend, Check, Endpoint, HealthCheckKind, Service};
+use chinthe_config::{
+    self as config, AddressSource, Backend, Check, Endpoint, HealthCheckKind, Service,
+};
 use chinthe_core::{CheckFailure, CommandFailure, TrialResults};
 use chinthe_daemon::reload::{measure_host, run_checks};
 use chinthe_health::{self as health};
@@ -24,7 +26,9 @@ pub(in crate::tools::doctor) fn check(case: &Case) -> Vec<Finding> {
         config: &config,
         running: None,
     };
-    let results = match as_daemon(&case.file, &config, || run_checks(trial)) {
+    let results = match as_daemon(&case.file, &config, || {
+        run_checks(trial, case.baseline.as_ref())
+    }) {
         Ok(results) => results,
         Err(failure) => return vec![Finding::skipped(failure, "correct the other errors first")],
     };
@@ -59,7 +63,10 @@ pub(in crate::tools::doctor) fn check(case: &Case) -> Vec<Finding> {
 /// The address of a backend, or those that its name has now.
 pub(in crate::tools::doctor) fn addresses(backend: &Backend) -> Result<Vec<SocketAddr>, String> {
     let look_up = |host: &str, port| backend.family.select(host, resolve(host, port)?);
-    Ok(match &backend.address {
+    let AddressSource::Host(host) = &backend.address else {
+        return Ok(backend.address.written().to_vec());
+    };
+    Ok(match host {
         Endpoint::Address(address) => vec![*address],
         Endpoint::Name(name, port) => look_up(name, *port)?,
         Endpoint::Service(name) => {
@@ -143,6 +150,8 @@ fn judge(service: &Service, results: &TrialResults) -> Vec<Finding> {
         let may_be_served = !all_fail || backend.check.passes_on_one;
         let hint = if *failure == CheckFailure::TlsRefused {
             TLS_REFUSED_HINT
+        } else if *failure == CheckFailure::Loop {
+            "use the address of the real server"
         } else if failure.is_unexpected_reply() || matches!(failure, CheckFailure::Tls(_)) {
             "compare `check` with what the backend serves"
         } else {

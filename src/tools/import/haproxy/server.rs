@@ -157,6 +157,9 @@ pub(super) fn read(
         line.remark(Severity::LeftOut, OWN_ALGORITHMS, report);
     }
     if line.word(0) == "server-template" {
+        if is_name {
+            options.set(key::SERVICE_BACKEND_WEIGHT_PER_ADDRESS, true);
+        }
         let (severity, text) = if is_name {
             (
                 Severity::Note,

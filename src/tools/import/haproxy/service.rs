@@ -643,20 +643,15 @@ fn report_differences(
     }
 }
 
-/// Reports the `server-template` lines whose addresses get other shares of the clients. In haproxy
-/// each address is a server, and in chinthe all are one backend.
+/// Reports the `server-template` lines that are backups. In haproxy each address is a server, and in
+/// chinthe all are one backend.
 fn report_templates(servers: &[(&Line, Parameters<'_>)], report: &mut Report) {
-    let used = || servers.iter().filter(|(_, own)| !own.has("disabled"));
-    let regular = used().filter(|(_, own)| !own.has("backup")).count();
-    for (line, own) in used().filter(|(line, _)| line.word(0) == "server-template") {
-        let reason = if own.has("backup") {
-            "as a backup, all its addresses get clients at once; haproxy uses one of them"
-        } else if regular > 1 {
-            "its addresses now share one `weight`, which haproxy gives to each; multiply it by their number"
-        } else {
-            continue;
-        };
-        line.remark(Severity::LeftOut, reason, report);
+    for (line, own) in servers {
+        if line.word(0) == "server-template" && own.has("backup") && !own.has("disabled") {
+            let reason =
+                "as a backup, all its addresses get clients at once; haproxy uses one of them";
+            line.remark(Severity::LeftOut, reason, report);
+        }
     }
 }
 

@@ -17,8 +17,11 @@ pub(super) fn three() -> EventLog {
         let mut record = Record {
             at: jiff::Timestamp::from_microsecond(microsecond).expect("a valid timestamp"),
             level: tracing::Level::INFO,
-            text: Text::Event("vip.moved".into()),
-            fields: serde_json::Map::from_iter([("reason".into(), REASON.into())]),
+            text: Text::Event("check.down".into()),
+            fields: serde_json::Map::from_iter([
+                ("reason".into(), REASON.into()),
+                ("brief".into(), "exit status 7".into()),
+            ]),
         };
         record.set_origin("ha1", 1, microsecond.unsigned_abs());
         log.push(record);
@@ -160,17 +163,16 @@ fn too_many_subscribers_over_tcp_are_refused_and_all_others_are_served() {
 #[test]
 fn only_the_socket_and_the_token_get_the_output_of_commands() {
     const TOKEN: &str = "0123456789abcdef";
-    let token = Some(crate::admin::Token::new(TOKEN));
+    let token = Some(chinthe_config::Token::with_all_rights(TOKEN));
     let server = Server::with("output", Limits::default(), TestDaemon::default(), token);
     let tcp = ServerAddress::Tcp("127.0.0.1".into(), server.port);
     for (address, token, expected) in [
         (ServerAddress::Socket(server.socket.clone()), None, REASON),
         (tcp.clone(), Some(TOKEN), REASON),
-        (tcp.clone(), Some("another token"), "exit status 7"),
         (tcp, None, "exit status 7"),
     ] {
         let token = token.map(str::to_owned);
-        let target = crate::admin::AdminServer { address, token };
+        let target = crate::admin::AdminServer::new(address, Vec::new(), token);
         let list = fetch_events(&target).expect("a list");
         assert_eq!(list.events[0].fields["reason"], expected);
         let followed = follow_events(&target, 0, |event| {

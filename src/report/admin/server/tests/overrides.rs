@@ -5,10 +5,11 @@ use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 use crate::admin::{
-    OverrideEntry, OverrideRefused, OverrideReply, OverrideSetting, Token, parse_node, read_token,
+    OverrideEntry, OverrideRefused, OverrideReply, OverrideSetting, parse_node, read_token,
     set_override,
 };
 use crate::status::AdminState;
+use chinthe_config::Token;
 use chinthe_core::OverrideTarget;
 
 const PATH: &str = "/api/v1/administration";
@@ -75,7 +76,8 @@ fn token(name: &str) -> Token {
         std::env::temp_dir().join(format!("chinthe-admin-token-{name}-{}", std::process::id()));
     fs::write(&path, format!("{TOKEN}\n")).expect("a temporary file can be written");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("the file is ours");
-    let token = Token::new(&read_token(&path, fs::File::open(&path)).expect("a valid token"));
+    let token =
+        Token::with_all_rights(&read_token(&path, fs::File::open(&path)).expect("a valid token"));
     fs::remove_file(&path).expect("the file exists");
     token
 }
@@ -133,7 +135,8 @@ fn a_server_without_a_token_refuses_all_changes_over_tcp() {
     let bearer = format!("Authorization: Bearer {TOKEN}\r\n");
     for headers in ["", &bearer, "Authorization: Bearer \r\n"] {
         let reply = server.send(&post(headers, DRAIN));
-        assert_eq!(problem_status(&reply), 403, "{reply}");
+        let expected = if headers.is_empty() { 403 } else { 401 };
+        assert_eq!(problem_status(&reply), expected, "{reply}");
         assert!(reply.contains("admin.token_file"), "{reply}");
     }
 }
@@ -162,10 +165,8 @@ fn over_tcp_only_the_right_token_is_accepted() {
 
 /// The server as a client with the token asks it.
 pub(super) fn operator(server: &Server) -> crate::admin::AdminServer {
-    crate::admin::AdminServer {
-        address: ServerAddress::Tcp("127.0.0.1".into(), server.port),
-        token: Some(TOKEN.into()),
-    }
+    let address = ServerAddress::Tcp("127.0.0.1".into(), server.port);
+    crate::admin::AdminServer::new(address, Vec::new(), Some(TOKEN.into()))
 }
 
 #[test]
@@ -279,6 +280,8 @@ fn a_client_that_never_completes_its_body_is_disconnected() {
 fn the_client_sends_its_token_and_reports_the_reason_of_a_refusal() {
     let server = with_token("client");
     let drain = |node: &str| OverrideRequest {
+        further_weights: Vec::new(),
+        wait: false,
         owner: None,
         close_after: None,
         force: false,

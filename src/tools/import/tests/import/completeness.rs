@@ -33,6 +33,8 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "cluster.witness",
     "cluster.hang_timeout",
     "metrics",
+    "service.backend.addresses",
+    "service.backend.register",
     "service.check.body",
     "service.check.database",
     "service.check.host",
@@ -127,6 +129,9 @@ listen redis
  tcp-check send-binary 00
  tcp-check expect binary 00
  server s ipv4@redis:6379 check
+listen pool
+ bind *:84
+ server-template s 3 pool.example.org:80 check
 listen mysql
  bind *:3306
  option mysql-check user haproxy

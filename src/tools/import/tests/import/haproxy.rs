@@ -50,7 +50,7 @@ fn servers_without_a_port_make_a_service_for_each_port() {
             .iter()
             .map(|backend| backend.address.clone())
     };
-    let address = |text: &str| config::parse_endpoint(text, None);
+    let address = |text: &str| config::parse_endpoint(text, None).map(config::AddressSource::from);
     assert_eq!(
         backends(0).map(Some).collect::<Vec<_>>(),
         [address("10.0.0.3:80"), address("10.0.0.3:8080")]
@@ -178,12 +178,13 @@ fn dispatch_and_server_template_are_backends() {
         (&*service.backends[0].name, service.backends[0].weight),
         ("web", 7)
     );
+    assert!(service.backends[0].weight_per_address);
     let service = only_service(&listen(
         " server-template db 3 _db._tcp.example.net resolvers dns check",
     ));
     assert_eq!(
         service.backends[0].address,
-        Endpoint::Service("_db._tcp.example.net".into())
+        Endpoint::Service("_db._tcp.example.net".into()).into()
     );
 }
 
@@ -196,7 +197,7 @@ fn a_pool_whose_addresses_get_other_clients_than_in_haproxy_makes_the_import_inc
         (String::new(), None),
         (format!("{ONE} backup"), None),
         (format!("{DNS} valid 10s"), None),
-        (ONE.to_owned(), Some("share one `weight`")),
+        (ONE.to_owned(), None),
         (format!(" backup{ONE}"), Some("haproxy uses one of them")),
         (format!("{DNS} nx 3s"), Some("keeps the last ones")),
         (format!("{DNS} obsolete 30s"), Some("drops an address")),
