@@ -56,7 +56,7 @@ impl Node {
         let sources = Sources {
             daemon: Box::new(daemon),
             events: EventLog::default(),
-            token: None,
+
             names,
         };
         let (stop, stopped) = oneshot::channel();

@@ -342,7 +342,10 @@ fn options_have_the_documented_defaults() {
         (3, 2)
     );
     assert_eq!(service.backends[0].weight, 1);
-    assert_eq!(service.backends[0].address, Endpoint::Name("h".into(), 1));
+    assert_eq!(
+        service.backends[0].address,
+        Endpoint::Name("h".into(), 1).into()
+    );
 }
 
 #[test]
@@ -444,9 +447,9 @@ fn a_backend_can_have_the_name_of_service_records() {
     let address = &valid(&text).services[0].backends[0].address;
     assert_eq!(
         *address,
-        Endpoint::Service("_postgresql._tcp.db.example".into())
+        Endpoint::Service("_postgresql._tcp.db.example".into()).into()
     );
-    assert_eq!(address.host(), "db.example");
+    assert_eq!(address.host().as_deref(), Some("db.example"));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use super::grouped;
 /// A constant: a file or directory below `src` that defines it once, and its name.
 type Constant = (&'static str, &'static str);
 
-const COUNTS: [(&str, Constant); 22] = [
+const COUNTS: [(&str, Constant); 23] = [
     ("nodes, witnesses included", ("config", "MAX_NODES")),
     ("VIPs", ("config", "MAX_VIPS")),
     ("addresses of all VIPs", ("config", "MAX_VIP_ADDRESSES")),
@@ -22,10 +22,6 @@ const COUNTS: [(&str, Constant); 22] = [
     ),
     ("backends of all services", ("config", "MAX_BACKENDS")),
     (
-        "addresses that a backend uses of its DNS name",
-        ("health", "MAX_ADDRESSES"),
-    ),
-    (
         "addresses of backends whose `max_connections` or `leastconn` counts for the whole cluster; further ones count on each node alone",
         ("core/limits", "MOST_SHARED"),
     ),
@@ -33,6 +29,11 @@ const COUNTS: [(&str, Constant); 22] = [
     (
         "overrides of backends at a time, and as many blocks; drains of nodes and moves don't count",
         ("core", "MAX_OVERRIDES"),
+    ),
+    ("addresses of one backend", ("model", "MAX_GROUP_ADDRESSES")),
+    (
+        "addresses of all backends",
+        ("model", "MAX_CLUSTER_ADDRESSES"),
     ),
     ("events that a node stores", ("report", "MAX_EVENTS")),
     (

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use chinthe_core::{AdminState, Core, OverrideTarget, OverrideValue, Time};
+use chinthe_core::{AdminState, Core, OverrideKind, OverrideTarget, OverrideValue, Time};
 
 use crate::sweep::{from_environment, on_all_processors};
 use crate::world::World;
@@ -30,7 +30,17 @@ const DURATIONS: [Duration; 3] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Subject {
     Backend(usize),
+    /// A registered address. `Drain` stands for `add`, and `Ready` for `remove`.
+    Address(usize),
     Node(usize),
+}
+
+fn address(number: usize) -> OverrideTarget {
+    OverrideTarget::Address {
+        service: SERVICE.into(),
+        backend: backend_name(0),
+        address: ([192, 0, 2, number as u8], 80).into(),
+    }
 }
 
 /// A command as its operator has seen it.
@@ -157,7 +167,8 @@ impl Run {
     /// Gives a command, and waits for it like an operator. Sometimes the power fails meanwhile.
     fn command(&mut self, machine: usize) -> Result<(), String> {
         let backend = self.random.below(BACKENDS);
-        let (subject, target) = match self.random.below(4) {
+        let (subject, target) = match self.random.below(6) {
+            4 | 5 => (Subject::Address(backend), address(backend)),
             0 => (
                 Subject::Node(machine),
                 OverrideTarget::Node {
@@ -191,6 +202,14 @@ impl Run {
             .random
             .per_mille(300)
             .then(|| self.random.pick(&DURATIONS));
+        let (state, lasting, value) = match subject {
+            Subject::Address(_) => (
+                state.min(AdminState::Drain),
+                None,
+                OverrideValue::Registered(state != AdminState::Ready),
+            ),
+            _ => (state, lasting, OverrideValue::State(state)),
+        };
         let overrides = self.core(machine).expect("it runs").overrides();
         let stamp = overrides.next_stamp(self.world.wall_clock(machine), member(machine));
         let known = self.commands.iter().enumerate();
@@ -207,7 +226,7 @@ impl Run {
         self.world.inject(&Fault::Command(OperatorCommand {
             machine,
             target,
-            value: OverrideValue::State(state),
+            value,
             lasting,
         }));
         let steps = if self.random.per_mille(150) {
@@ -272,7 +291,7 @@ impl Run {
     fn check_overrides(&self) -> Result<(), String> {
         let machines = 0..self.world.machines.len();
         for subject in (0..BACKENDS)
-            .map(Subject::Backend)
+            .flat_map(|number| [Subject::Backend(number), Subject::Address(number)])
             .chain(machines.clone().map(Subject::Node))
         {
             let state_on = |index| {
@@ -280,6 +299,18 @@ impl Run {
                 match subject {
                     Subject::Backend(backend) => {
                         core.services()[0].backends()[backend].admin_state()
+                    }
+                    Subject::Address(number) => {
+                        let rows = core.overrides().applying(
+                            &address(number),
+                            OverrideKind::Registered,
+                            self.world.local(index),
+                        );
+                        if rows.is_empty() {
+                            AdminState::Ready
+                        } else {
+                            AdminState::Drain
+                        }
                     }
                     Subject::Node(node) => core
                         .overrides()

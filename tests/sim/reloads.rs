@@ -54,7 +54,7 @@ struct Daemon {
     jobs: VecDeque<Job>,
     command: Option<usize>,
     unanswered: BTreeSet<usize>,
-    file_error: Option<String>,
+    file_error: Option<chinthe_config::Confidential>,
 }
 
 struct Node {
@@ -464,6 +464,7 @@ impl World {
             backends: Vec::new(),
             overridden: Vec::new(),
             weighted: BTreeMap::new(),
+            registered: BTreeMap::new(),
             checks: Vec::new(),
             vips: Vec::new(),
             member_macs: BTreeSet::new(),

@@ -12,6 +12,7 @@
 
 mod meter;
 mod ours;
+mod registration;
 mod shape;
 mod table;
 mod theirs;

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
+use chinthe_config::Token;
 use chinthe_lab::{Lab, Sandbox};
 use chinthe_report::admin::{
     Daemon, EventLog, HostNames, Listed, Listeners, OverrideList, OverrideRequest, OverrideResult,
-    ReloadResult, RequestCounts, Sources, Token, read_token, serve,
+    ReloadResult, RequestCounts, Sources, read_token, serve,
 };
 use chinthe_report::status::{ClientFilter, ClientList, Status};
 use chinthe_report::telemetry::{MetricsFormat, Record};
@@ -156,7 +157,10 @@ fn open_page(
 fn token(path: &Path) -> Result<Token, Box<dyn Error>> {
     fs::write(path, TOKEN)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
-    Ok(Token::new(&read_token(path, fs::File::open(path))?))
+    Ok(Token::with_all_rights(&read_token(
+        path,
+        fs::File::open(path),
+    )?))
 }
 
 /// Serves the admin interface of a node of that cluster.
@@ -170,9 +174,10 @@ fn serve_page(listener: TcpListener, holder: Arc<AtomicUsize>, backends: usize, 
             holder,
             backends,
             requests: AtomicUsize::new(0),
+            token,
         }),
         events,
-        token: Some(token),
+
         names: HostNames::new(&[], ""),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -197,6 +202,7 @@ struct LargeCluster {
     backends: usize,
     /// Each request gets a slightly different status.
     requests: AtomicUsize,
+    token: Token,
 }
 
 impl Daemon for LargeCluster {
@@ -206,6 +212,10 @@ impl Daemon for LargeCluster {
             self.requests.fetch_add(1, Ordering::Relaxed),
             self.backends,
         )
+    }
+
+    fn tokens(&self) -> Vec<Token> {
+        vec![self.token.clone()]
     }
 
     fn metrics(&self, _format: MetricsFormat, _requests: RequestCounts) -> Vec<String> {

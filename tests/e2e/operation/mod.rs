@@ -11,6 +11,7 @@ mod init;
 mod moved_connections;
 mod notify;
 mod overrides;
+mod registration;
 mod reload;
 mod reload_vips;
 mod restart;
@@ -25,6 +26,7 @@ use crate::support::harness::Test;
 pub(crate) const TESTS: &[&[Test]] = &[
     overrides::TESTS,
     cluster_overrides::TESTS,
+    registration::TESTS,
     state_directory::TESTS,
     history::TESTS,
     reload::TESTS,

@@ -2,6 +2,7 @@
 //! of a backend and the power-off of a node. The tests print the interruptions that the recipes'
 //! pages show.
 
+mod autoscaling;
 mod beside_haproxy;
 mod client;
 mod cloud;
@@ -30,6 +31,9 @@ use crate::support::servers::run;
 
 pub(crate) const TESTS: &[Test] = &[
     test_fn!(dns::answers_over_udp_and_tcp_through_each_fault)
+        .long()
+        .within(LIMIT),
+    test_fn!(autoscaling::scales_and_deploys_without_a_failed_client)
         .long()
         .within(LIMIT),
     test_fn!(consul::spreads_the_clients_over_all_servers_and_deploys_without_a_failure)

@@ -5,6 +5,7 @@ mod forged_packets;
 mod hostile_daemon;
 mod open_connections;
 mod privileges;
+mod rights;
 mod secrets;
 mod strangers;
 
@@ -12,6 +13,7 @@ use crate::support::harness::Test;
 
 pub(crate) const TESTS: &[&[Test]] = &[
     admin_access::TESTS,
+    rights::TESTS,
     privileges::TESTS,
     hostile_daemon::TESTS,
     forged_packets::TESTS,

@@ -14,6 +14,7 @@ pub(crate) mod guide;
 pub(crate) mod harness;
 pub(crate) mod host;
 pub(crate) mod nftables;
+pub(crate) mod pool;
 pub(crate) mod problems;
 pub(crate) mod program;
 pub(crate) mod prometheus;

@@ -105,6 +105,8 @@ impl World {
             | Output::CheckChanged { .. }
             | Output::TryNeighbour { .. }
             | Output::SuspectPort { .. }
+            | Output::AddressesChanged { .. }
+            | Output::AddressForgotten { .. }
             | Output::ResetClients(_)
             | Output::BackendChanged { .. }
             | Output::OverrideExpired { .. }
