@@ -260,7 +260,7 @@ impl From<ClientError> for ErrorReport {
                     "nothing has changed; `register` of the backend has the addresses that it can have"
                 }
                 StatusCode::FORBIDDEN => {
-                    "run this command on the node itself: no token is needed there. `may` of an `[[admin.token]]` has its rights"
+                    "run this command on the node itself, where it needs no token; or add the right to `may` in the token's `[[admin.token]]`"
                 }
                 StatusCode::CONFLICT => {
                     "nothing has changed; `--force` overrides the refusal, except that of a move. For a move or the drain of a node, `chinthe explain VIP` compares the nodes"

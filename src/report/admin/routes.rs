@@ -100,7 +100,7 @@ async fn admit_and_answer(
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     let is_monitoring = path.is_some_and(|path| MONITORING.contains(&path));
     visitor.permit(match path.unwrap_or_default() {
-        ADMINISTRATION if !is_read => Action::Change,
+        ADMINISTRATION if request.method() == Method::POST => Action::Change,
         ADOPT | FORGET | REFUSAL | RELOAD | UPGRADE if request.method() == Method::POST => {
             Action::Administer
         }

@@ -1022,7 +1022,7 @@ fn a_client_reads_the_whole_status_from_the_json() {
         .entry(backend_id("myweb", "web2"))
         .or_default()
         .connect_failures[2] = 4;
-    let status = build_status(
+    let mut status = build_status(
         &pair.own,
         &counters,
         &BTreeMap::new(),
@@ -1031,6 +1031,10 @@ fn a_client_reads_the_whole_status_from_the_json() {
         pair.own.now,
     );
     let json = serde_json::to_string(&status).expect("JSON has all types");
+    // A client gets one wording of a reason.
+    for backend in &mut status.services[0].backends {
+        backend.reason = (backend.reason.take()).map(|reason| reason.to_string().into());
+    }
     assert_eq!(
         serde_json::from_str::<Status>(&json).expect("it is a status"),
         status

@@ -146,7 +146,7 @@ fn other_machines_get_only_node_access_at_listen_unless_they_have_the_token(
     };
     ask_ha1(ha1, &["events"]).succeed()?;
     let refusal = ask_ha1(ha2, &["events"]).exit_with(&[1])?;
-    assert!(refusal.contains("need the token"), "{refusal}");
+    assert!(refusal.contains("need a token"), "{refusal}");
     // A drain also reads the status.
     for words in [&["events"][..], &["drain", "myweb/web1"]] {
         ask_ha1(ha2, words)
