@@ -12,6 +12,7 @@ mod moved_connections;
 mod notify;
 mod overrides;
 mod pipelines;
+mod registration;
 mod reload;
 mod reload_vips;
 mod restart;
@@ -27,6 +28,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     overrides::TESTS,
     cluster_overrides::TESTS,
     pipelines::TESTS,
+    registration::TESTS,
     state_directory::TESTS,
     history::TESTS,
     reload::TESTS,
