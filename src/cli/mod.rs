@@ -88,7 +88,9 @@ fn use_built_in_lookups_if_static() {
 
 fn run(command: Command) -> Result<ExitCode, ErrorReport> {
     match command {
-        Command::Run(arguments) => return Ok(launcher::main(arguments.host.config)),
+        Command::Run(RunArguments { host, .. }) => {
+            return Ok(launcher::main(host.config, host.node.as_deref()));
+        }
         Command::Daemon(arguments) => return Ok(run_daemon(arguments)),
         Command::Init(arguments) => init::run(&arguments)?,
         Command::Check { file, config } => check::run(&config.unwrap_or(file))?,

@@ -75,10 +75,10 @@ pub use self::model::{
     Expected, Facility, Family, Forward, HELLO_TIMEOUT, HealthCheck, HealthCheckKind, HttpCheck,
     Identity, LARGEST_FILE, LARGEST_PEM_FILE, MAX_BACKENDS, MAX_CHECKS, MAX_NODES, MAX_RANGE_PORTS,
     MAX_ROUTES, MAX_SHARED_PORTS, MAX_SPREAD_PORTS, MAX_VIP_ADDRESSES, MAX_VIPS, Metrics,
-    MysqlLogin, NameRoutes, Node, NodePort, Notify, Pattern, PerNode, Protocol, Proxy, Route,
-    ServedPorts, Service, SharedPort, SpreadBy, Step, TUNNEL, Timeouts, TlsOptions, Track,
-    Transport, Vip, VipAddress, Vrrp, includes, is_admitted, is_name_covered, name_key,
-    name_keys_for,
+    MysqlLogin, NameRoutes, Node, NodePort, Notify, Pattern, PerNode, Protocol, Proxy,
+    RequestedName, Route, SampledClient, ServedPorts, Service, SharedPort, SpreadBy, Step, TUNNEL,
+    Timeouts, TlsOptions, Track, Transport, Vip, VipAddress, Vrrp, choose_by_name, includes,
+    is_admitted, is_name_covered, name_key, name_keys_for,
 };
 pub use self::resolve::parse;
 pub use self::settings::{configured_voters, core_settings, path_check_settings};

@@ -11,7 +11,9 @@ use std::time::Duration;
 use mio::{Poll, Waker};
 use socket2::Socket;
 
+use crate::clients::arrivals::ArrivalCount;
 use crate::clients::refusals::Refusal;
+use crate::clients::sample;
 use crate::context::admission::NodeLimits;
 use crate::context::service_table::{Reservation, ServiceTable};
 use crate::context::{AcceptedClient, WorkerConfig, WorkerContext, WorkerShared};
@@ -31,7 +33,7 @@ use crate::udp::session;
 use crate::worker::Worker;
 use crate::worker::inbox::{WorkerCount, WorkerInbox, is_closed};
 use crate::worker::scan::Task;
-use chinthe_config::{self as config, IpNet};
+use chinthe_config::{self as config, IpNet, SampledClient};
 use chinthe_model::{BackendId, BackendLoads, BackendShares, ClientOrders, Pools, ServiceId, Time};
 
 /// The listeners that change together with a [`Plan`].
@@ -53,6 +55,8 @@ pub struct Proxy {
     forwarded: Mutex<Forwarded>,
     limits: Arc<NodeLimits>,
     source_ports: Arc<SourcePorts>,
+    /// Workers never lock it.
+    sample: Mutex<mpsc::Receiver<Box<SampledClient>>>,
 }
 
 impl Proxy {
@@ -90,7 +94,9 @@ impl Proxy {
         }
         let limits = Arc::new(limits);
         let source_ports = Arc::new(SourcePorts::new(port_range));
+        let (sample_sender, sample) = mpsc::sync_channel(sample::QUEUE);
         let config = Arc::new(WorkerConfig {
+            sample: sample_sender,
             source_ports: Arc::clone(&source_ports),
             settings,
             pipes: budget.pipes_per_worker,
@@ -105,6 +111,7 @@ impl Proxy {
             forwarded: Mutex::default(),
             limits: Arc::clone(&limits),
             source_ports,
+            sample: Mutex::new(sample),
         };
         let parts = listeners.into_iter().zip(plans).zip(event_loops);
         for (number, ((listeners, plan), (poll, admissions))) in parts.enumerate() {
@@ -215,7 +222,7 @@ impl Proxy {
         self.notify_all(|inbox| {
             inbox.calls.push(Box::new(Worker::resume));
             // An order may have arrived before the connection that it concerns.
-            inbox.scans.push(Task::FollowOrders);
+            inbox.scans.extend([Task::FollowOrders, Task::Sample]);
         });
     }
 
@@ -339,7 +346,7 @@ impl Proxy {
 
     /// For each worker, how many connections the clients have begun in the last minute. An address can
     /// occur several times. Of thousands of addresses only the busy ones are counted in full.
-    pub fn count_arrivals(&self) -> Vec<mpsc::Receiver<Vec<(ServiceId, IpAddr, u32)>>> {
+    pub fn count_arrivals(&self) -> Vec<mpsc::Receiver<Vec<ArrivalCount>>> {
         let count = |number| self.call_worker(number, |worker| worker.arrivals());
         (0..self.workers.len()).map(count).collect()
     }
@@ -455,18 +462,17 @@ impl Proxy {
         self.workers.iter().flat_map(take).collect()
     }
 
-    /// The addresses at which clients have arrived, or long connections have ended, since the last
-    /// call. Of a busy listener only a sample counts. Path checks are no clients.
-    pub fn take_used_frontends(&self) -> impl Iterator<Item = (config::Transport, SocketAddr)> {
-        let workers = self.workers.iter();
-        workers.flat_map(|worker| worker.shared.frontends.take())
+    /// Some of the clients since the last call: for each address, port and entry of `server_names` that
+    /// has clients, at least one every ten seconds. Path checks are no clients.
+    pub fn take_sample(&self) -> Vec<SampledClient> {
+        let queue = self.sample.lock().unwrap_or_else(PoisonError::into_inner);
+        let clients = queue.try_iter().take(sample::QUEUE);
+        clients.map(|client| *client).collect()
     }
 
-    /// The addresses of clients that have arrived since the last call: one for each service and
-    /// worker at most. The service may have refused them.
-    pub fn take_client_sample(&self) -> impl Iterator<Item = (ServiceId, IpAddr)> {
-        let workers = self.workers.iter();
-        workers.flat_map(|worker| worker.shared.clients.take())
+    /// Lets the workers add the clients of the open connections and sessions to the sample.
+    pub fn sample_open_connections(&self) {
+        self.notify_all(|inbox| inbox.scans.push(Task::Sample));
     }
 
     /// Sets the numbers of connections that the kernel forwards. They count like those of the

@@ -43,7 +43,7 @@
 //! | `socket` | listeners, connects, datagrams, and the transfer of bytes |
 //! | `ports` | the source ports of connections to backends |
 //! | `limits` | the limits of the node, of a service, of a backend and of a source |
-//! | `clients` | who has connected lately, who was refused, and who is blocked |
+//! | `clients` | who has connected lately, who was refused, who is blocked, and the sample for a reload |
 //! | `counters` | the counters of each worker, and their sums |
 //! | `balance` | the choice of a backend |
 //! | `context` | what the connections and sessions of one worker share |
@@ -84,6 +84,7 @@ mod tests;
 
 pub use balance::pools::turns;
 pub use chinthe_model::{Pool, PoolTarget, Pools};
+pub use clients::arrivals::ArrivalCount;
 pub use clients::refusals::Refusal;
 pub use context::AcceptedClient;
 pub use control::{ConnectWatch, ConnectionCount, Listeners, Proxy};

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::world::random::Random;
-use chinthe_config::{Config, ErrorReport, Transport};
+use chinthe_config::{Config, ErrorReport, SampledClient, Transport};
 use chinthe_core::Time;
 use chinthe_reload::{
-    Answer, Answers, Ask, Baseline, Candidate, Checked, ClusterView, Command, Conclusion, Depth,
-    ExpectedNode, FileVerdict, Forecast, KernelConnections, Measurements, NoAnswer, Output, Ports,
-    Question, ReloadId, Reloader, RunningNodeFacts, RunningService, Scope, Summary, Trial,
-    TrialError,
+    Answer, Answers, Ask, Baseline, Candidate, Checked, Clients, ClusterView, Command, Conclusion,
+    Depth, ExpectedNode, FileVerdict, Forecast, KernelConnections, LastLosses, Measurements,
+    NoAnswer, Output, Ports, Question, ReloadId, Reloader, RoutingChange, RunningNodeFacts,
+    RunningService, Scope, Summary, Trial, TrialError,
 };
 
 const SEEDS: u64 = 400;
@@ -65,14 +65,18 @@ struct Node {
     is_used: bool,
     /// The numbers of all files that it has run with.
     history: BTreeSet<usize>,
+    /// The errors of the refusals that it has stored.
+    refusals: BTreeSet<String>,
 }
 
 struct Asked {
     from: usize,
     daemon: usize,
+    command: Option<usize>,
     question: Question,
     answers: Answers,
     waiting: BTreeSet<usize>,
+    answered: Vec<usize>,
 }
 
 /// A command's index is in its `by`, by which each switch of a node can be traced back to it.
@@ -90,7 +94,7 @@ enum Event {
     JobEnds { node: usize, daemon: usize },
     Timeout(usize),
     Deliver(Asker),
-    Reply(Asker, Result<Answer, NoAnswer>),
+    Reply(Asker, Result<Box<Answer>, NoAnswer>),
 }
 
 struct World {
@@ -142,6 +146,7 @@ impl World {
                 has_kept_port: true,
                 is_used: world.random.per_mille(400),
                 history: BTreeSet::new(),
+                refusals: BTreeSet::new(),
             });
             world.start_daemon(node, Rc::clone(&file));
         }
@@ -215,7 +220,7 @@ impl World {
                 self.daemon(node).machine.handle_timeout(now);
             }
             Event::Deliver(asker) => self.deliver(asker),
-            Event::Reply(asker, answer) => self.receive(asker, answer),
+            Event::Reply(asker, answer) => self.receive(asker, answer.map(|answer| *answer)),
             Event::Disturb | Event::Restart(_) | Event::JobEnds { .. } | Event::Timeout(_) => {}
         }
     }
@@ -350,11 +355,14 @@ impl World {
             Output::Try { depth, .. } => self.add_job(node, Job::Try(depth)),
             Output::Ask(ask) => self.ask(node, ask),
             Output::Answer(asker, answer) => self.answer(asker, answer),
-            Output::FindClients(asker, removals) => {
-                let baseline = self.baseline(node);
-                let clients = removals.find_clients(&baseline, &KernelConnections::default());
-                self.answer(asker, Answer::Clients(clients));
+            Output::FindClients { asker, .. } => {
+                let clients = self.baseline(node).clients;
+                self.answer(
+                    asker,
+                    Answer::Clients(clients, KernelConnections::default()),
+                );
             }
+            Output::StoreRefusal(refusal) => _ = self.nodes[node].refusals.insert(refusal.error),
             Output::Apply { files, by, asker } => {
                 self.add_job(node, Job::ApplyForPeer(files, by, asker));
             }
@@ -383,6 +391,17 @@ impl World {
                 let command = &mut self.commands[index];
                 assert!(!command.has_changed_a_node, "promise 1: {error}");
                 command.is_refused = true;
+                if error.to_string().contains("`--force` applies it") {
+                    let asked = self
+                        .asked
+                        .iter()
+                        .rfind(|asked| asked.from == node && asked.command == Some(index));
+                    let answered = asked.into_iter().flat_map(|asked| &asked.answered);
+                    for informed in answered.chain([&node]) {
+                        let stored = &self.nodes[*informed].refusals;
+                        assert!(stored.contains(error.first_message()), "promise 6: {error}");
+                    }
+                }
                 for outcome in ["clients have used", "are unknown", "is dead", "differs"] {
                     if error.to_string().contains(outcome) {
                         self.note(outcome);
@@ -449,9 +468,17 @@ impl World {
             server_names: Vec::new(),
             has_own_block: false,
             is_served: false,
-            clients: Vec::new(),
         });
-        let used = (Transport::Tcp, PORT.parse().expect("an address"));
+        let client = SampledClient {
+            transport: Transport::Tcp,
+            frontend: ([192, 0, 2, 1], 81).into(),
+            server_name: None,
+            address: [192, 0, 2, 99].into(),
+            proxy: None,
+            was_blocked: false,
+        };
+        let sample = Vec::from_iter(self.has_clients(node).then_some(client));
+        let config = running.config.as_ref().expect("a valid file");
         Baseline {
             node: name(node),
             address: [192, 0, 2, 1].into(),
@@ -459,7 +486,7 @@ impl World {
             expected: BTreeMap::new(),
             running: RunningNodeFacts::default(),
             missing_ports: Ports::new(),
-            used_ports: self.has_clients(node).then_some(used).into_iter().collect(),
+            clients: Clients::describe(sample, config, &[], LastLosses::default()),
             services: services.collect(),
             backends: Vec::new(),
             overridden: Vec::new(),
@@ -485,7 +512,7 @@ impl World {
             _ => trial.forecast(&baseline, &Measurements::default()),
         };
         let candidate = Candidate {
-            removals: trial.removals(&baseline),
+            change: RoutingChange::between(trial.running.expect("a valid file"), &config),
             config,
             is_changed: file.number != running.number,
             running_digest: baseline.digest,
@@ -522,13 +549,15 @@ impl World {
             let late = Event::Reply((number, node), Err(NoAnswer::Late));
             self.schedule(self.now + ask.timeout, late);
         }
-        let daemon = self.daemon(from).number;
+        let (daemon, command) = (self.daemon(from).number, self.daemon(from).command);
         self.asked.push(Asked {
             from,
             daemon,
+            command,
             question: ask.question,
             answers: Answers::new(),
             waiting,
+            answered: Vec::new(),
         });
     }
 
@@ -553,7 +582,7 @@ impl World {
 
     fn answer(&mut self, asker @ (number, node): Asker, answer: Answer) {
         self.daemon(node).unanswered.remove(&number);
-        self.send(asker, Event::Reply(asker, Ok(answer)));
+        self.send(asker, Event::Reply(asker, Ok(Box::new(answer))));
     }
 
     fn receive(&mut self, (number, node): Asker, answer: Result<Answer, NoAnswer>) {
@@ -561,6 +590,7 @@ impl World {
         if !asked.waiting.remove(&node) {
             return;
         }
+        asked.answered.extend(answer.is_ok().then_some(node));
         asked.answers.insert(name(node), answer);
         let (from, daemon, now) = (asked.from, asked.daemon, self.now);
         if asked.waiting.is_empty() && self.is_running(from, daemon) {

@@ -4,6 +4,7 @@
 mod admin;
 mod backends;
 mod checks;
+mod clients;
 mod cluster;
 mod config;
 mod endpoint;
@@ -27,6 +28,7 @@ mod words;
 pub use self::admin::*;
 pub use self::backends::*;
 pub use self::checks::*;
+pub use self::clients::*;
 pub use self::cluster::*;
 pub use self::config::*;
 pub use self::endpoint::*;

@@ -31,6 +31,18 @@ pub fn name_keys_for(name: &str) -> impl Iterator<Item = &str> {
     std::iter::once(name).chain(suffixes)
 }
 
+/// The service for a client with this `name` in lower case, and the key that has chosen it. `find` looks
+/// a key up as in [`NameRoutes::names`]. The key of the `default` service is empty.
+pub fn choose_by_name<S>(
+    name: Option<&str>,
+    find: impl Fn(&str) -> Option<Option<S>>,
+    default: Option<S>,
+) -> (Option<S>, &str) {
+    let mut keys = name.into_iter().flat_map(name_keys_for);
+    keys.find_map(|key| Some((find(key)?, key)))
+        .unwrap_or((default, ""))
+}
+
 /// Whether the entry `other` of `server_names` matches all names that `entry` matches.
 pub fn is_name_covered(entry: &str, other: &str) -> bool {
     name_keys_for(name_key(entry)).any(|key| key == name_key(other))

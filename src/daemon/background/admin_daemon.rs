@@ -212,15 +212,25 @@ impl Daemon for AdminDaemon {
         })
     }
 
-    fn record_refusal(&self, error: String) {
-        self.reload_requests.send(ReloadRequest::Refused(error));
+    fn record_refusal(&self, error: String, needs_force: bool) {
+        self.reload_requests
+            .send(ReloadRequest::Refused { error, needs_force });
     }
 
-    fn baseline(&self) -> oneshot::Receiver<String> {
+    fn baseline(&self, with_clients: bool) -> oneshot::Receiver<String> {
         let baseline = self
             .driver
             .send_request(|answer| DriverNotification::Reload(LoopRequest::Baseline(answer)));
-        spawn(async { serde_json::to_string(&baseline.await.ok()?).ok() })
+        spawn(async move {
+            let (mut baseline, mut clients) = baseline.await.ok()?;
+            let write = move || {
+                if with_clients {
+                    baseline.clients = clients.describe();
+                }
+                serde_json::to_string(&baseline).ok()
+            };
+            tokio::task::spawn_blocking(write).await.ok()?
+        })
     }
 
     fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult> {

@@ -1,6 +1,6 @@
 //! The questions about clients, and this node's answers. Each answer waits for the proxy's workers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
@@ -97,6 +97,7 @@ fn connections(filter: &ClientFilter, proxy: &Proxy, node: &Node) -> Option<Conn
             service: service.map(|service| service.name.clone()),
             protocol: open.transport.as_str().to_owned(),
             client: open.client,
+            server_name: open.server_name.as_deref().map(str::to_owned),
             backend: backend.map(|backend| backend.name.clone()),
             backend_address: open.backend.map(|(_, address)| address),
             seen_as: open.seen_as,
@@ -126,27 +127,34 @@ fn clients(filter: &ClientFilter, proxy: &Proxy, node: &Node) -> Option<ClientLi
         open: u64,
         new: u64,
         refusal: Option<chinthe_proxy::Refusal>,
+        server_names: BTreeSet<String>,
+    }
+    impl Counts {
+        fn with_name(&mut self, name: Option<&str>) -> &mut Self {
+            if self.server_names.len() < Client::MAX_NAMES {
+                self.server_names.extend(name.map(str::to_owned));
+            }
+            self
+        }
     }
     let mut counts: BTreeMap<(ServiceId, IpAddr), Counts> = BTreeMap::new();
+    for (service, refusals) in proxy.refusals() {
+        for refusal in refusals {
+            let row = counts.entry((service, refusal.address)).or_default();
+            row.with_name(refusal.server_name.as_deref());
+            row.refusal = Some(refusal);
+        }
+    }
     read_connections(filter, proxy, |open| {
         for one in open {
-            counts
-                .entry((one.service, one.client.ip()))
-                .or_default()
-                .open += 1;
+            let row = counts.entry((one.service, one.client.ip())).or_default();
+            row.with_name(one.server_name.as_deref()).open += 1;
         }
     })?;
     for worker in proxy.count_arrivals() {
-        for (service, address, new) in worker.recv_timeout(WORKER_TIMEOUT).ok()? {
-            counts.entry((service, address)).or_default().new += u64::from(new);
-        }
-    }
-    for (service, refusals) in proxy.refusals() {
-        for refusal in refusals {
-            counts
-                .entry((service, refusal.address))
-                .or_default()
-                .refusal = Some(refusal);
+        for new in worker.recv_timeout(WORKER_TIMEOUT).ok()? {
+            let row = counts.entry((new.service, new.address)).or_default();
+            row.with_name(new.server_name.as_deref()).new += u64::from(new.count);
         }
     }
     let names: BTreeMap<_, _> = (node.config.services.iter())
@@ -160,9 +168,10 @@ fn clients(filter: &ClientFilter, proxy: &Proxy, node: &Node) -> Option<ClientLi
         Some(Client {
             service: (*names.get(&service)?).clone(),
             address,
+            server_names: counts.server_names,
             open: counts.open,
             new: counts.new,
-            refused: counts.refusal.map_or(0, |refusal| refusal.count),
+            refused: counts.refusal.as_ref().map_or(0, |refusal| refusal.count),
             last_refusal: counts.refusal.map(|refusal| LastRefusal {
                 reason: refusal.reason.as_str().to_owned(),
                 age_ms: now.since(refusal.at).as_millis() as u64,

@@ -1,11 +1,13 @@
 //! The control loop's steps in a reload. The background thread has read and tried the files.
 
+use std::sync::Arc;
+
 use tokio::sync::oneshot;
 
 use super::{Driver, upgrade};
 use crate::reload::{
-    LoopRequest, PreparedReload, ReloadMethod, RunningNode, RunningNodeReply, cluster_view,
-    observe_baseline, running_voters,
+    LoopRequest, PreparedReload, RawClients, ReloadMethod, RunningNode, RunningNodeReply,
+    cluster_view, observe_baseline, running_voters,
 };
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, OpenedListeners};
@@ -14,7 +16,7 @@ use crate::upgrade::{NewDaemonReason, Requester};
 use chinthe_config::{self as config, ErrorReport, Failure, Secret, core_settings};
 use chinthe_core::{Input, NodeInput};
 use chinthe_privileged::clock;
-use chinthe_reload::{Baseline, FileVerdict, RunningVoters};
+use chinthe_reload::{Baseline, FileVerdict, LastLosses, RunningVoters};
 use chinthe_report::admin::{ReloadResult, Reloaded};
 
 impl Driver {
@@ -22,7 +24,9 @@ impl Driver {
     pub(super) fn handle_reload_request(&mut self, request: LoopRequest) {
         match request {
             LoopRequest::Begin { is_signal, answer } => self.begin_reload(is_signal, answer),
-            LoopRequest::Baseline(answer) => _ = answer.send(self.baseline_for_config_trial()),
+            LoopRequest::Baseline(answer) => {
+                _ = answer.send((self.baseline_for_config_trial(), self.raw_clients()));
+            }
             LoopRequest::View(answer) => {
                 _ = answer.send(cluster_view(self.core.roster(), &self.node));
             }
@@ -31,6 +35,10 @@ impl Driver {
                 self.guard.keyring.accept(secrets);
             }
             LoopRequest::ShowFileError(error) => self.report.incidents.file_error = error,
+            LoopRequest::ShowAppliedRefusal(error) => {
+                self.report.incidents.reload_error = Some(error);
+                self.report.incidents.runs_refused_file = true;
+            }
             LoopRequest::StartNewDaemon(reason) => upgrade::start_new_daemon(self, reason),
             LoopRequest::Finish(checked, requester) => self.finish_reload(checked, requester),
         }
@@ -47,6 +55,7 @@ impl Driver {
                 node: self.node.clone(),
                 in_use: self.services.listeners.configured_or_open(),
                 baseline: self.baseline_for_config_trial(),
+                clients: self.raw_clients(),
             });
         // The send fails only if the background thread has ended.
         let _ = answer.send(current);
@@ -82,8 +91,18 @@ impl Driver {
         ))
     }
 
+    fn raw_clients(&mut self) -> RawClients {
+        self.services.update_client_sample(clock::now());
+        let sample = self.services.clients.clients();
+        RawClients {
+            sample: sample.map(|(client, _)| client.clone()).collect(),
+            config: Arc::clone(&self.node.config),
+            orders: Arc::clone(self.core.services().client_orders()),
+            last_losses: self.services.last_losses.clone(),
+        }
+    }
+
     fn baseline_for_config_trial(&mut self) -> Baseline {
-        self.services.update_client_history(clock::now());
         let listeners = &self.services.listeners;
         let ports = listeners
             .configured_or_open()
@@ -96,7 +115,6 @@ impl Driver {
             &self.node,
             running,
             listeners.ports_that_failed_to_open(),
-            &self.services.clients,
             clock::now(),
         )
     }
@@ -221,6 +239,7 @@ impl Driver {
         self.health
             .reload(&node.config, core.vips(), core.services());
 
+        services.last_losses = LastLosses::between(&before, &node.config, &services.clients);
         services.abandon_connections_to_removed_vips(before.vip_addresses(), node);
         services.apply_config(listeners, core.services(), node, clock::now());
         let mut inputs = services.listening_state_changes(core.services(), node);

@@ -1,26 +1,47 @@
 //! The description of the running node for a reload, taken from the core's observations.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::setup::Node;
-use chinthe_config::Config;
+use chinthe_config::{Config, Forward, SampledClient};
 use chinthe_core::{
-    AdminState, Holders, Observation, OverrideTarget, PriorityContribution, Quorum, Roster,
-    Shortage, SuccessionOrder, Time, Verdict,
+    AdminState, ClientOrders, Holders, Observation, OverrideTarget, PriorityContribution, Quorum,
+    Roster, Shortage, SuccessionOrder, Time, Verdict,
 };
 use chinthe_reload::{
-    Baseline, ClientHistory, ClusterView, ExpectedNode, Ports, RunningBackend, RunningNodeFacts,
-    RunningService, RunningVip, RunningVoters,
+    Baseline, Clients, ClusterView, ExpectedNode, LastLosses, Ports, RunningBackend,
+    RunningNodeFacts, RunningService, RunningVip, RunningVoters,
 };
 use chinthe_report::status::{Peer, peer_from_config_entry};
 
-/// What the running `node` has and serves at this moment.
+/// The node's sample of clients. Its description reads all networks of `allow`, `deny` and the blocks for
+/// each client, so that is not done in the control loop.
+#[derive(Debug)]
+pub(crate) struct RawClients {
+    pub(crate) sample: Vec<SampledClient>,
+    pub(crate) config: Arc<Config>,
+    pub(crate) orders: Arc<ClientOrders>,
+    pub(crate) last_losses: LastLosses,
+}
+
+impl RawClients {
+    pub(crate) fn describe(&mut self) -> Clients {
+        Clients::describe(
+            std::mem::take(&mut self.sample),
+            &self.config,
+            &self.orders.blocks,
+            std::mem::take(&mut self.last_losses),
+        )
+    }
+}
+
+/// What the running `node` has and serves at this moment, without its clients.
 pub(crate) fn observe_baseline(
     core: &Observation,
     node: &Node,
     running: RunningNodeFacts,
     missing_ports: Ports,
-    history: &ClientHistory,
     now: Time,
 ) -> Baseline {
     let config = &node.config;
@@ -70,14 +91,10 @@ pub(crate) fn observe_baseline(
         transport: service.transport,
         listen: service.listen.clone(),
         server_names: service.server_names.clone(),
-        has_own_block: with_blocks.contains(&service.name),
+        has_own_block: service.forward == Forward::Proxy && with_blocks.contains(&service.name),
         is_served: core
             .service(service.id)
             .is_some_and(|service| service.is_healthy == Some(true)),
-        clients: history
-            .recent_clients(service.id)
-            .filter(|client| service.admits_directly(*client))
-            .collect(),
     });
     let checks = config.checks.iter().map(|check| {
         let result = core
@@ -115,7 +132,7 @@ pub(crate) fn observe_baseline(
         expected: expected_nodes(&core.cluster.roster),
         running,
         missing_ports,
-        used_ports: history.service_ports_with_recent_clients(),
+        clients: Clients::default(),
         services: services.collect(),
         backends,
         overridden,

@@ -21,7 +21,7 @@ mod trial;
 mod worker;
 
 pub use self::addresses::{AddressUse, probe_address, probe_discard_port};
-pub(crate) use self::baseline::{cluster_view, observe_baseline, running_voters};
+pub(crate) use self::baseline::{RawClients, cluster_view, observe_baseline, running_voters};
 pub(crate) use self::preparation::{PreparedReload, ReloadMethod, RunningNode, RunningNodeReply};
 pub(crate) use self::requests::{
     ControlLoop, LoopRequest, ReloadRequest, ReloadRequestSender, reload_request_channel,
@@ -30,4 +30,5 @@ pub(crate) use self::task::ReloadTask;
 pub use self::trial::{
     measure_host, run_checks, run_trial, try_binding_ports, validate_config_on_host,
 };
+pub(crate) use self::worker::StartedWith;
 pub use crate::setup::ports::{PortState, PortUse, TriedPort};

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use super::baseline::RawClients;
 use super::firewall::FirewallTrial;
 use super::trial::run_trial;
 use crate::setup::Node;
@@ -45,6 +46,7 @@ pub(crate) struct RunningNode {
     pub(crate) node: Node,
     pub(crate) in_use: BTreeSet<Listener>,
     pub(crate) baseline: Baseline,
+    pub(crate) clients: RawClients,
 }
 
 impl RunningNode {
@@ -62,7 +64,7 @@ impl RunningNode {
         )?)
     }
 
-    pub(super) fn trial_of<'a>(&'a self, valid: &'a ValidatedConfig) -> Trial<'a> {
+    fn trial_of<'a>(&'a self, valid: &'a ValidatedConfig) -> Trial<'a> {
         Trial {
             config: &valid.node.config,
             running: Some(&self.node.config),

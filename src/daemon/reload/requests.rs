@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::oneshot;
 
+use super::baseline::RawClients;
 use super::preparation::{PreparedReload, RunningNodeReply};
 use crate::upgrade::{NewDaemonReason, Requester};
 use chinthe_config::{ErrorReport, Failure, Secret};
@@ -18,9 +19,11 @@ const MAX_RELOAD_REQUESTS: usize = 8;
 pub(crate) enum ReloadRequest {
     Reload(ReloadScope, Requester),
     Upgrade(Requester),
-    /// `chinthe apply` has refused the configuration file on disk with this error. The node only
-    /// reports that in its status.
-    Refused(String),
+    /// `chinthe apply` has refused the configuration file on disk with this error.
+    Refused {
+        error: String,
+        needs_force: bool,
+    },
 }
 
 #[derive(Clone)]
@@ -49,12 +52,14 @@ pub(crate) enum LoopRequest {
         answer: oneshot::Sender<RunningNodeReply>,
     },
     /// Asks for what this node has and serves, also while its configuration can't change.
-    Baseline(oneshot::Sender<Baseline>),
+    Baseline(oneshot::Sender<(Baseline, RawClients)>),
     View(oneshot::Sender<ClusterView>),
     /// Also accept messages that are encrypted with these secrets.
     AcceptSecrets(Vec<Secret>),
     /// The first error in the files on disk, for the status. `None` if they are valid again.
     ShowFileError(Option<String>),
+    /// The node has started with a file that a reload had refused with this error.
+    ShowAppliedRefusal(String),
     StartNewDaemon(NewDaemonReason),
     /// Apply the new configuration, or report the error.
     Finish(Result<Box<PreparedReload>, ErrorReport>, Requester),

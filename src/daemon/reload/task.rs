@@ -7,18 +7,20 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 use super::requests::{ControlLoop, LoopRequest, ReloadRequest};
-use super::trial::find_clients;
-use super::worker::{Job, Reply, TrialResult, TriedFiles, Worker, requester_with_warnings};
+use super::trial::read_kernel_connections;
+use super::worker::{
+    Job, Reply, StartedWith, TrialResult, TriedFiles, Worker, requester_with_warnings,
+};
 use crate::link::{ClusterLink, Question};
 use crate::upgrade::{NewDaemonReason, Requester};
 use chinthe_cluster::Subject;
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
-use chinthe_privileged::launcher::files::FilesDigest;
+use chinthe_privileged::launcher::accepted;
 use chinthe_reload::{
-    Answer, Answers, Ask, Command, Conclusion, FileVerdict, NoAnswer, Output, ReloadId, Reloader,
-    Removals, Scope, Summary,
+    Answer, Answers, Ask, Command, Conclusion, FileVerdict, NoAnswer, Output, Refusal, ReloadId,
+    Reloader, Scope, Summary,
 };
 use chinthe_report::admin::{ReloadResult, ReloadScope, Reloaded};
 use chinthe_report::telemetry::Event;
@@ -30,8 +32,7 @@ pub(crate) struct ReloadTask {
     pub(crate) link: ClusterLink,
     pub(crate) launcher: Arc<Launcher>,
     pub(crate) control_loop: ControlLoop,
-    /// After a crash, the digest of the last working files, with which this daemon has started.
-    pub(crate) restored: Option<FilesDigest>,
+    pub(crate) started: StartedWith,
 }
 
 /// The result of work that the machine has ordered. The machine bounds the number of these, and of jobs.
@@ -64,8 +65,15 @@ impl ReloadTask {
         };
         let (jobs, queued_jobs) = mpsc::unbounded_channel();
         let (done, results) = mpsc::unbounded_channel();
+        let mut machine = Reloader::default();
+        if let StartedWith::Copy(Some(stored)) = &self.started
+            && stored.needs_force
+        {
+            let accepted::Refusal { digest, error, .. } = stored.clone();
+            machine.handle_refusal_before_start(Refusal { digest, error });
+        }
         let host = Host {
-            machine: Reloader::default(),
+            machine,
             origin: None,
             link: self.link,
             worker: worker.clone(),
@@ -73,9 +81,7 @@ impl ReloadTask {
             done: done.clone(),
         };
         let work = async {
-            if let Some(restored) = self.restored {
-                worker.report_unapplied_files(restored).await;
-            }
+            worker.report_start(self.started).await;
             let report = |result| drop(done.send(Done::Trial(Box::new(result))));
             worker.run(queued_jobs, report).await;
         };
@@ -118,8 +124,14 @@ impl Host {
 
     async fn handle_request(&mut self, request: ReloadRequest) {
         match request {
-            ReloadRequest::Refused(error) => {
+            ReloadRequest::Refused { error, needs_force } => {
                 self.machine.handle_refusal_by_apply(&error, clock::now());
+                if needs_force && let Err(error) = self.worker.store_refusal_by_apply(error).await {
+                    tracing::warn!(
+                        "the next start would apply the refused file: {}",
+                        error.first_message()
+                    );
+                }
             }
             ReloadRequest::Reload(ReloadScope::Node { force }, requester) => {
                 self.start(Scope::Node, force, requester).await;
@@ -197,7 +209,16 @@ impl Host {
             }
             Output::Ask(ask) => self.ask(ask),
             Output::Answer(asker, answer) => asker.answer(&answer),
-            Output::FindClients(asker, removals) => self.answer_with_clients(asker, removals),
+            Output::FindClients { asker, of_programs } => {
+                self.answer_with_clients(asker, of_programs);
+            }
+            Output::StoreRefusal(Refusal { digest, error }) => {
+                self.worker.launcher.store_refusal(accepted::Refusal {
+                    digest,
+                    error,
+                    needs_force: true,
+                });
+            }
             Output::Apply { files, by, asker } => {
                 let reply: Reply = Some(Box::new(move |result: ReloadResult| {
                     asker.answer(&match result {
@@ -234,18 +255,20 @@ impl Host {
         });
     }
 
-    fn answer_with_clients(&self, asker: Question, removals: Removals) {
+    fn answer_with_clients(&self, asker: Question, of_programs: bool) {
         let worker = self.worker.clone();
         tokio::spawn(async move {
-            let clients = async {
-                let baseline = worker.control_loop.ask(LoopRequest::Baseline).await?;
-                let find = move |_: &Launcher| Ok(find_clients(&removals, &baseline));
+            let answer = async {
+                let (_, mut clients) = worker.control_loop.ask(LoopRequest::Baseline).await?;
+                let find = move |_: &Launcher| {
+                    Ok(Answer::Clients(
+                        clients.describe(),
+                        read_kernel_connections(of_programs),
+                    ))
+                };
                 worker.run_blocking(find).await
             };
-            let answer = match clients.await {
-                Ok(clients) => Answer::Clients(clients),
-                Err(error) => refusal(&error),
-            };
+            let answer = answer.await.unwrap_or_else(|error| refusal(&error));
             asker.answer(&answer);
         });
     }

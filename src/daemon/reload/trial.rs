@@ -11,8 +11,7 @@ use chinthe_config::{Config, Failure, Identity, Transport, interfaces};
 use chinthe_core::TrialResults;
 use chinthe_privileged::probes::{addresses_with_closed_connections, addresses_with_connections};
 use chinthe_reload::{
-    Baseline, Clients, Forecast, IN_USE_FOR, KernelConnections, Measurements, Ports, Removals,
-    Trial,
+    Baseline, Forecast, IN_USE_FOR, KernelConnections, Measurements, Ports, Trial,
 };
 
 /// Fails if this host would refuse `config` at a start, or in a reload if there is a `baseline` of
@@ -94,18 +93,13 @@ pub fn run_trial(trial: Trial<'_>, baseline: &Baseline) -> Result<Forecast, Fail
 pub fn measure_host(trial: Trial<'_>, baseline: &Baseline) -> Measurements {
     Measurements {
         interfaces: interfaces::list(),
-        connections: read_kernel_connections(&trial.removals(baseline), baseline),
+        connections: read_kernel_connections(trial.removes_address(baseline)),
         ..Measurements::default()
     }
 }
 
-/// The clients that the node with this `baseline` would lose by `removals`.
-pub(super) fn find_clients(removals: &Removals, baseline: &Baseline) -> Clients {
-    removals.find_clients(baseline, &read_kernel_connections(removals, baseline))
-}
-
-fn read_kernel_connections(removals: &Removals, baseline: &Baseline) -> KernelConnections {
-    if !removals.needs_kernel_connections(baseline) {
+pub(super) fn read_kernel_connections(is_needed: bool) -> KernelConnections {
+    if !is_needed {
         return KernelConnections::default();
     }
     KernelConnections {

@@ -13,10 +13,24 @@ use crate::setup::validation::ValidatedConfig;
 use crate::upgrade::{NewDaemonReason, Requester};
 use chinthe_config::{ErrorReport, Failure, Lint, Secret, admin_listeners_digest};
 use chinthe_privileged::launcher::Launcher;
+use chinthe_privileged::launcher::accepted::Refusal;
 use chinthe_privileged::launcher::files::{ConfigFiles, FilesDigest};
-use chinthe_reload::{Candidate, Checked, Depth, Forecast, TrialError};
+use chinthe_privileged::launcher::start::short_digest;
+use chinthe_reload::{Candidate, Checked, Depth, Forecast, RoutingChange, TrialError};
 use chinthe_report::admin::{ReloadResult, Reloaded};
 use chinthe_wire::secret_id;
+
+/// How the files of this daemon's start relate to those on disk.
+pub(crate) enum StartedWith {
+    /// They are the same, or the old daemon of an upgrade has judged those on disk.
+    Ordinary,
+    /// The daemon has the files with this digest, with which a crashed one ran.
+    FilesOfCrashed(FilesDigest),
+    /// It has the last accepted file. The one on disk has this refusal, or else mistakes.
+    Copy(Option<Refusal>),
+    /// It has the file on disk, although a reload has refused it with this error. There was no safe copy.
+    RefusedFile(String),
+}
 
 /// Files that have passed a trial.
 pub(super) struct TriedFiles {
@@ -67,20 +81,29 @@ impl Worker {
 
     async fn try_files(&self, depth: Depth, is_signal: bool) -> TrialResult {
         let running = self.running_node(is_signal).await.and_then(|reply| reply);
-        let running = Arc::new(running.map_err(TrialError::Unavailable)?);
+        let running = running.map_err(TrialError::Unavailable)?;
         let files = self.read_files().await.map_err(TrialError::Invalid)?;
 
-        let node = Arc::clone(&running);
         let validated = self.run_blocking(move |launcher| {
-            let valid = node.validate_files(&files)?;
-            if depth == Depth::Forecast {
-                return Ok((files, valid, false));
-            }
-            let prepared = node.prepare_reload(valid, launcher, true)?;
-            let needs_new_daemon = matches!(prepared.method, ReloadMethod::NewDaemon);
-            Ok((files, prepared.valid, needs_new_daemon))
+            let validate = || -> Result<_, ErrorReport> {
+                let valid = running.validate_files(&files)?;
+                if depth == Depth::Forecast {
+                    return Ok((valid, false));
+                }
+                let prepared = running.prepare_reload(valid, launcher, true)?;
+                let needs_new_daemon = matches!(prepared.method, ReloadMethod::NewDaemon);
+                Ok((prepared.valid, needs_new_daemon))
+            };
+            let (valid, needs_new_daemon) = validate().inspect_err(|error| {
+                // Only the watch over refused files has this depth, and it repeats its trial.
+                if depth != Depth::Listeners {
+                    store_refusal(launcher, &files, error.first_message(), false);
+                }
+            })?;
+            Ok((running, files, valid, needs_new_daemon))
         });
-        let (files, mut valid, needs_new_daemon) = validated.await.map_err(TrialError::Invalid)?;
+        let (running, files, mut valid, needs_new_daemon) =
+            validated.await.map_err(TrialError::Invalid)?;
 
         if needs_new_daemon && depth != Depth::Listeners {
             let start = |answer| LoopRequest::StartNewDaemon(NewDaemonReason::Trial(answer));
@@ -92,7 +115,7 @@ impl Worker {
         }
 
         let measured = self.run_blocking(move |launcher| {
-            let candidate = measure(&running, &valid, depth, launcher)?;
+            let candidate = measure(running, &valid, depth, launcher)?;
             let tried = TriedFiles {
                 files,
                 secrets: valid.secrets.clone(),
@@ -117,7 +140,10 @@ impl Worker {
                 Some(valid) => valid,
                 None => running.validate_files(&tried.files)?,
             };
-            running.prepare_reload(valid, launcher, false)
+            let prepared = running.prepare_reload(valid, launcher, false);
+            prepared.inspect_err(|error| {
+                store_refusal(launcher, &tried.files, error.first_message(), false);
+            })
         });
         let prepared = prepared.await.map(Box::new);
         let mut lints = Vec::new();
@@ -130,22 +156,31 @@ impl Worker {
             .send(LoopRequest::Finish(prepared, requester));
     }
 
-    /// After a crash the daemon restarts with the last working files, whose digest is `restored`.
-    /// If the files on disk differ from them, this reports a refused reload, so that the operator
-    /// sees that they are not in force.
-    pub(super) async fn report_unapplied_files(&self, restored: FilesDigest) {
-        let files = self.read_files().await;
-        if !files.is_ok_and(|files| files.digest() != restored) {
-            return;
-        }
-        let refused = match self.try_files(Depth::Listeners, false).await {
-            Err(TrialError::Unavailable(_)) => return,
-            Err(error) => error.into_report(),
-            Ok(_) => Failure::new(
-                "the files differ from those of the last reload, and the restart after a crash has not applied them",
-                "`chinthe reload` applies them",
-            )
-            .into(),
+    /// Reports a refused reload if the start has not applied the files on disk, so that the operator sees
+    /// that they are not in force.
+    pub(super) async fn report_start(&self, started: StartedWith) {
+        let refused = match started {
+            StartedWith::Ordinary => return,
+            StartedWith::RefusedFile(error) => {
+                tracing::warn!("the node has started with a refused file: {error}");
+                let request = LoopRequest::ShowAppliedRefusal(error);
+                return self.control_loop.send(request);
+            }
+            StartedWith::Copy(Some(refusal)) => Failure::without_hint(refusal.error).into(),
+            StartedWith::FilesOfCrashed(digest) if !self.has_other_files_on_disk(digest).await => {
+                return;
+            }
+            StartedWith::FilesOfCrashed(_) | StartedWith::Copy(None) => {
+                match self.try_files(Depth::Listeners, false).await {
+                    Err(TrialError::Unavailable(_)) => return,
+                    Err(error) => error.into_report(),
+                    Ok(_) => Failure::new(
+                        "the files differ from those of the last reload, and the restart after a crash has not applied them",
+                        "`chinthe reload` applies them",
+                    )
+                    .into(),
+                }
+            }
         };
         let requester = Requester {
             by: "restart".into(),
@@ -153,6 +188,21 @@ impl Worker {
         };
         self.control_loop
             .send(LoopRequest::Finish(Err(refused), requester));
+    }
+
+    async fn has_other_files_on_disk(&self, running: FilesDigest) -> bool {
+        let files = self.read_files().await;
+        files.is_ok_and(|files| files.digest() != running)
+    }
+
+    /// Stores that `apply` has demanded `--force` for the files on disk.
+    pub(super) async fn store_refusal_by_apply(&self, error: String) -> Result<(), ErrorReport> {
+        let files = self.read_files().await?;
+        let store = move |launcher: &Launcher| {
+            store_refusal(launcher, &files, &error, true);
+            Ok(())
+        };
+        self.run_blocking(store).await
     }
 
     /// Whether the files on disk are byte for byte those that the daemon runs with. Fails if the
@@ -187,9 +237,20 @@ impl Worker {
     }
 }
 
+/// Lets the launcher store a refusal of `files`. It finds their mistakes by itself.
+fn store_refusal(launcher: &Launcher, files: &ConfigFiles, error: &str, needs_force: bool) {
+    if let Ok((config, _)) = files.parse_config() {
+        launcher.store_refusal(Refusal {
+            digest: short_digest(&config),
+            error: error.to_owned(),
+            needs_force,
+        });
+    }
+}
+
 /// Describes the `valid` files, with a forecast if the `depth` has one.
 fn measure(
-    running: &RunningNode,
+    mut running: RunningNode,
     valid: &ValidatedConfig,
     depth: Depth,
     launcher: &Launcher,
@@ -198,6 +259,7 @@ fn measure(
     let is_changed = *config != running.node.config;
     let has_forecast = depth == Depth::StartAndForecast || depth == Depth::Forecast && is_changed;
     let forecast = if has_forecast {
+        running.baseline.clients = running.clients.describe();
         running.forecast_reload(valid, launcher)?
     } else {
         Forecast::default()
@@ -207,7 +269,7 @@ fn measure(
         config: Arc::clone(config),
         is_changed,
         running_digest: running.node.digest.clone(),
-        removals: running.trial_of(valid).removals(&running.baseline),
+        change: RoutingChange::between(&running.node.config, config),
         checked: Checked {
             digest: valid.node.digest.clone(),
             admin_listeners: admin_listeners_digest(config),

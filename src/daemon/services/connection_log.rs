@@ -132,7 +132,7 @@ fn write_records_until_closed(
 fn log_line_fields<'a>(
     record: &'a ConnectionRecord,
     backend: Option<&'a str>,
-) -> [(&'static str, Option<Field<'a>>); 12] {
+) -> [(&'static str, Option<Field<'a>>); 13] {
     let time = |duration| Field::Number(milliseconds(duration));
     [
         ("service", Some(Field::Text(&record.service.name))),
@@ -158,6 +158,10 @@ fn log_line_fields<'a>(
                 .served
                 .and_then(|served| served.seen_as)
                 .map(Field::Address),
+        ),
+        (
+            "server_name",
+            record.server_name.as_deref().map(Field::Text),
         ),
     ]
 }
@@ -249,6 +253,7 @@ mod tests {
         ConnectionRecord {
             service: Arc::new((&config.services[0]).into()),
             client: Some("192.0.2.7:50123".parse().expect("an address")),
+            server_name: Some("shop.example.org".into()),
             served: Some(Served {
                 seen_as: "10.0.0.1:43732".parse().ok(),
                 backend: chinthe_wire::backend_id("web", "web1"),
@@ -297,7 +302,7 @@ mod tests {
             format!("connection {}", fields.join(" ")),
             "connection service=\"web\" client=\"192.0.2.7:50123\" backend=\"web1\" address=\"10.0.0.3:80\" \
              wait_ms=2.0 connect_ms=1.0 duration_ms=1500.0 received_bytes=70 sent_bytes=212 retries=1 end=\"closed\" \
-             seen_as=\"10.0.0.1:43732\""
+             seen_as=\"10.0.0.1:43732\" server_name=\"shop.example.org\""
         );
     }
 

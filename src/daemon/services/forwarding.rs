@@ -523,13 +523,6 @@ impl KernelForwarding {
         counts
     }
 
-    /// The service addresses at which the kernel has open forwarded connections, including the
-    /// connections that were replicated from other nodes.
-    pub(crate) fn frontends_with_connections(&self) -> impl Iterator<Item = SocketAddr> {
-        let open = self.state.counts.iter().filter(|count| count.open > 0);
-        open.map(|count| count.frontend)
-    }
-
     /// The state of the kernel's forwarding for the node's status. `None` if no service has
     /// `forward = "kernel"`.
     pub(crate) fn status(&self) -> Option<status::Forwarding> {

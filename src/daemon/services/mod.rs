@@ -26,7 +26,7 @@ use self::worker_watch::ProxyWorkerWatch;
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, OpenedListeners};
 use crate::upgrade::IncomingConnections;
-use chinthe_config::{Forward, Transport};
+use chinthe_config::{Forward, SampledClient, Transport};
 use chinthe_core::guard::{Report, VipReport};
 use chinthe_core::{
     self as core, BackendShares, DrainLimit, HealthInput, Input, ServiceId, Time, VipId, VipInput,
@@ -35,7 +35,7 @@ use chinthe_privileged::clock;
 use chinthe_privileged::forwarding::ForwarderReport;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::{ConnectionCount, Plan, Proxy};
-use chinthe_reload::ClientHistory;
+use chinthe_reload::{ClientSample, LastLosses};
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::Event;
 
@@ -49,9 +49,10 @@ const OVERLAP: Duration = Duration::from_secs(1);
 /// microseconds.
 const POOLS_PAUSE_FACTOR: u32 = 10;
 const LONGEST_POOLS_PAUSE: Duration = Duration::from_millis(100);
-/// How often the daemon records which service addresses have clients. A reload uses that history to
-/// detect that it would remove an address in use.
-const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the daemon takes the proxy's sample of clients.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the proxy's open connections are sampled. Each costs two system calls.
+const OPEN_SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The control loop's handle for all components that carry client connections: the proxy with its
 /// listeners, the kernel's forwarding, and the old daemons that still run after an upgrade.
@@ -63,8 +64,10 @@ pub(crate) struct Services {
     pub(crate) paths: PathCheckDiagnosis,
     /// The connections that the old daemon of an upgrade is still sending.
     pub(crate) incoming: Option<IncomingConnections>,
-    pub(crate) clients: ClientHistory,
+    pub(crate) clients: ClientSample,
+    pub(crate) last_losses: LastLosses,
     clients_due: Time,
+    open_clients_due: Time,
     pub(crate) cuts: Cuts,
     counts: BTreeMap<VipId, PendingCount>,
     overlap_until: Option<Time>,
@@ -104,8 +107,10 @@ impl Services {
             forwarding,
             paths: PathCheckDiagnosis::default(),
             incoming: None,
-            clients: ClientHistory::default(),
+            clients: ClientSample::default(),
+            last_losses: LastLosses::default(),
             clients_due: Time::ZERO,
+            open_clients_due: Time::ZERO,
             cuts: Cuts::default(),
             counts: BTreeMap::new(),
             overlap_until: None,
@@ -193,6 +198,19 @@ impl Services {
         for report in self.forwarding.receive_reports(clock::now()) {
             match report {
                 ForwarderReport::Heartbeat => {}
+                ForwarderReport::Clients(clients) => {
+                    for (frontend, address) in clients {
+                        let client = SampledClient {
+                            transport: Transport::Tcp,
+                            frontend,
+                            server_name: None,
+                            address,
+                            proxy: None,
+                            was_blocked: false,
+                        };
+                        self.clients.record(client, clock::now());
+                    }
+                }
                 ForwarderReport::Firewall(chains) => {
                     self.forwarding.set_firewall_chains(
                         chains,
@@ -203,10 +221,6 @@ impl Services {
                 }
                 ForwarderReport::Send { to, message } => send(to, &message),
                 ForwarderReport::State(state) => {
-                    for count in state.counts.iter().filter(|count| count.begun > 0) {
-                        self.clients
-                            .record_port_use(Transport::Tcp, count.frontend, clock::now());
-                    }
                     self.forwarding.record_reported_state(state, clock::now());
                     self.pass_external_counts_to_proxy();
                 }
@@ -358,23 +372,20 @@ impl Services {
         self.forwarding
             .supervise_forwarder(backends, holders.members, timing, node, launcher, now);
         if now >= self.clients_due {
-            self.update_client_history(now);
+            self.update_client_sample(now);
         }
     }
 
-    /// Records in the client history which service addresses have had clients lately, through the
-    /// proxy or the kernel, and some of the proxy's client addresses. A reload uses the history to
-    /// predict whether it would cut clients off.
-    pub(crate) fn update_client_history(&mut self, now: Time) {
-        self.clients_due = now + HISTORY_INTERVAL;
+    /// Adds the proxy's latest clients to the sample, by which a reload judges a new file.
+    pub(crate) fn update_client_sample(&mut self, now: Time) {
+        self.clients_due = now + SAMPLE_INTERVAL;
         self.clients.remove_expired(now);
-        let forwarded = self.forwarding.frontends_with_connections();
-        let forwarded = forwarded.map(|address| (Transport::Tcp, address));
-        for (transport, address) in self.proxy.take_used_frontends().chain(forwarded) {
-            self.clients.record_port_use(transport, address, now);
+        for client in self.proxy.take_sample() {
+            self.clients.record(client, now);
         }
-        for (service, address) in self.proxy.take_client_sample() {
-            self.clients.record_client(service, address, now);
+        if now >= self.open_clients_due {
+            self.open_clients_due = now + OPEN_SAMPLE_INTERVAL;
+            self.proxy.sample_open_connections();
         }
     }
 

@@ -23,7 +23,7 @@ use crate::driver::network::ClusterNetwork;
 use crate::driver::upgrade::Inheritance;
 use crate::driver::{Driver, DriverExit};
 use crate::link;
-use crate::reload::{ControlLoop, ReloadTask, reload_request_channel};
+use crate::reload::{ControlLoop, ReloadTask, StartedWith, reload_request_channel};
 use crate::services::forwarding::KernelForwarding;
 use crate::services::listeners::ProxyListeners;
 use crate::services::{Services, connection_log};
@@ -42,7 +42,6 @@ use chinthe_core::round::ControlLoopRound;
 use chinthe_health::HealthChecks;
 use chinthe_peers::gossip::{self, Gossip};
 use chinthe_privileged::clock;
-use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{self, Launcher};
 use chinthe_proxy::{Plan, Proxy, count_workers};
 use chinthe_report::admin;
@@ -111,8 +110,8 @@ fn run_daemon(
     if let Some(old) = &inherited.predecessor {
         upgrade::check_same_peer_protocol_version(old.message_version)?;
     }
-    let (valid, has_crashed) =
-        prepare::load_start_configuration(options, &launcher, &mut inherited)?;
+    let (valid, started) = prepare::load_start_configuration(options, &launcher, &mut inherited)?;
+    let has_crashed = matches!(started, StartedWith::FilesOfCrashed(_));
     let config = &valid.node.config;
     let files = valid.files;
     if let Some(old) = &inherited.predecessor {
@@ -202,14 +201,13 @@ fn run_daemon(
     let listeners = old_daemon
         .is_some()
         .then(|| std::mem::take(&mut prepared.opened));
-    let restored = has_crashed.then_some(files);
     let (driver, background, last_write) = start_parts(
         prepared,
         options,
         (&log, events),
         (directory, stored),
         launcher,
-        restored,
+        started,
     )
     .map_err(|error| out_of_resources_at_start_error(&error))?;
     clock::release_free_memory();
@@ -278,15 +276,14 @@ fn drain_connections(proxy: &Proxy, mut incoming: Option<IncomingConnections>) {
 }
 
 /// Starts all threads of the daemon except that of the control loop, and builds the `Driver` that
-/// will run the loop. After a crash, `restored` is the digest of the last working configuration
-/// files, with which the daemon has restarted.
+/// will run the loop.
 fn start_parts(
     prepared: PreparedStart,
     options: &RunOptions,
     (log, events): (&log::Log, log::Events),
     (directory, stored): (StateDirectory, StoredState),
     launcher: Arc<Launcher>,
-    restored: Option<FilesDigest>,
+    started: StartedWith,
 ) -> io::Result<(Driver, BackgroundThread, LastWrite)> {
     let PreparedStart {
         node,
@@ -393,7 +390,7 @@ fn start_parts(
         control_loop: ControlLoop::new(move |request| {
             inbox_of_reloads.send(DriverNotification::Reload(request));
         }),
-        restored,
+        started,
     };
     let daemon = AdminDaemon {
         launcher: Arc::clone(&launcher),

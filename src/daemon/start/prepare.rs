@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::RunOptions;
 use crate::guard_supervisor::GuardSupervisor;
+use crate::reload::StartedWith;
 use crate::setup::Node;
 use crate::setup::errors::{RunError, launcher_config_read_error};
 use crate::setup::instance::DaemonInstanceNumber;
@@ -48,41 +49,46 @@ pub(super) struct PreparedStart {
     pub(super) tracing: Option<Tracing>,
 }
 
-/// Reads and validates the configuration files with which this daemon starts. The returned flag is
-/// true after a crash: the files are then those that the crashed daemon ran with, not those on
-/// disk.
+/// Reads and validates the configuration files with which this daemon starts.
 pub(super) fn load_start_configuration(
     options: &RunOptions,
     launcher: &Launcher,
     inherited: &mut InheritedFromOldDaemon,
-) -> Result<(ValidatedConfig, bool), RunError> {
+) -> Result<(ValidatedConfig, StartedWith), RunError> {
     let of_upgrade = inherited
         .predecessor
         .as_mut()
         .map(|old| choose_files_for_upgrade(options, launcher, &mut old.file))
         .transpose()?;
-    let (files, before) = if let Some((files, old)) = of_upgrade.zip(inherited.predecessor.as_ref())
-    {
-        (files, NodeStateAtValidation::Running(&old.running))
-    } else if let Some(files) = launcher
-        .last_applied_config_files()
-        .map_err(|error| launcher_config_read_error(&error))?
-    {
-        (files, NodeStateAtValidation::Crashed)
-    } else {
-        (
-            launcher
-                .read_config_files()
-                .map_err(|error| launcher_config_read_error(&error))?,
-            NodeStateAtValidation::Stopped,
-        )
-    };
+    let (files, before, started) =
+        if let Some((files, old)) = of_upgrade.zip(inherited.predecessor.as_ref()) {
+            (
+                files,
+                NodeStateAtValidation::Running(&old.running),
+                StartedWith::Ordinary,
+            )
+        } else if let Some(files) = launcher
+            .last_applied_config_files()
+            .map_err(|error| launcher_config_read_error(&error))?
+        {
+            let started = StartedWith::FilesOfCrashed(files.digest());
+            (files, NodeStateAtValidation::Crashed, started)
+        } else {
+            let start = launcher.read_start_files();
+            let start = start.map_err(|error| launcher_config_read_error(&error))?;
+            let started = match start.refusal {
+                refusal if start.is_copy => StartedWith::Copy(refusal),
+                Some(refusal) if refusal.needs_force => StartedWith::RefusedFile(refusal.error),
+                _ => StartedWith::Ordinary,
+            };
+            (start.files, NodeStateAtValidation::Stopped, started)
+        };
     let valid = validate_config_files(
         &files,
         |config| identify_node(config, options.node.as_deref(), inherited),
         before,
     )?;
-    Ok((valid, matches!(before, NodeStateAtValidation::Crashed)))
+    Ok((valid, started))
 }
 
 /// The running files, unless the old daemon has accepted those on disk. Sets `verdict` to `Accepted`

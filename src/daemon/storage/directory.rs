@@ -8,7 +8,10 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 use serde::Deserialize;
 
-const DEFAULT_PATH: &str = "/var/lib/chinthe";
+use chinthe_privileged::launcher::accepted::{
+    DEFAULT_STATE_DIRECTORY, FILE_PREFIX, state_directory,
+};
+
 /// No file that a node writes is larger.
 const MAX_FILE: u64 = 32 << 20;
 
@@ -28,11 +31,8 @@ impl StateDirectory {
         }
     }
 
-    /// The first directory of `$STATE_DIRECTORY`, which systemd sets, or else the default one.
     pub(crate) fn from_environment(node: &str, cluster: &str) -> Self {
-        let paths = std::env::var_os("STATE_DIRECTORY").unwrap_or_default();
-        let first = std::env::split_paths(&paths).find(|path| !path.as_os_str().is_empty());
-        Self::new(first.unwrap_or_else(|| DEFAULT_PATH.into()), node, cluster)
+        Self::new(state_directory(), node, cluster)
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -51,8 +51,10 @@ impl StateDirectory {
         let prefix = format!("{}.", self.prefix);
         let entries = fs::read_dir(&self.path)?.collect::<io::Result<Vec<_>>>()?;
         let (own, others): (Vec<_>, Vec<_>) = (entries.iter())
+            // The launcher's files have to keep their owner.
+            .filter(|entry| !entry.file_name().to_string_lossy().starts_with(FILE_PREFIX))
             .partition(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
-        if self.path == Path::new(DEFAULT_PATH) || others.is_empty() {
+        if self.path == Path::new(DEFAULT_STATE_DIRECTORY) || others.is_empty() {
             let directory = File::open(&self.path)?;
             fchown(&directory, user, group)?;
             directory.set_permissions(Permissions::from_mode(0o700))?;

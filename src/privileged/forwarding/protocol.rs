@@ -109,6 +109,8 @@ pub enum ForwarderReport {
     /// The forward chains of the host's firewall that drop by default. Sent at the start and after
     /// each change.
     Firewall(Vec<DroppingChain>),
+    /// Some clients of new and of open connections, each after its frontend.
+    Clients(Vec<(SocketAddr, IpAddr)>),
 }
 
 /// The state of a forwarder.

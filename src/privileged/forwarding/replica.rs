@@ -45,6 +45,9 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(300);
 /// How much two dumps may differ about the time at which an idle entry expires.
 const EXPIRY_TOLERANCE: Duration = Duration::from_secs(5);
 
+/// The most clients of a frontend in one report to the daemon.
+const SAMPLED_CLIENTS: usize = 16;
+
 /// This node's table of all forwarded connections in the cluster, and the replication streams from
 /// and to its peers.
 #[derive(Default)]
@@ -56,6 +59,8 @@ pub struct ReplicatedConnections {
     /// The numbers of connections by frontend and backend. `BackendConnectionCount::open` includes
     /// the replicas of other nodes' connections.
     counts: BTreeMap<(SocketAddr, SocketAddr), BackendConnectionCount>,
+    /// Some clients of each frontend, until the daemon has got them.
+    sample: BTreeMap<SocketAddr, BTreeSet<IpAddr>>,
     peers: BTreeMap<IpAddr, ReplicationPeer>,
     /// The VIPs and ports of the services that the kernel forwards.
     frontends: BTreeSet<SocketAddr>,
@@ -113,6 +118,13 @@ struct KnownConnection {
     /// For a connection whose VIP has moved between nodes: when its conntrack entry expires, by the
     /// last dump that showed more than `SHORT_TIMEOUT` left.
     expires_at: Option<Instant>,
+}
+
+fn add_to_sample(sample: &mut BTreeMap<SocketAddr, BTreeSet<IpAddr>>, key: ConnectionKey) {
+    let clients = sample.entry(key.frontend).or_default();
+    if clients.len() < SAMPLED_CLIENTS {
+        clients.insert(key.client.ip());
+    }
 }
 
 impl KnownConnection {
@@ -715,6 +727,25 @@ impl ReplicatedConnections {
         self.remove_from_table(known.connection.key());
         self.open.insert(known.connection.key(), known);
         self.counters_mut(&known.connection).open += 1;
+        if self.frontends.contains(&known.connection.frontend) {
+            add_to_sample(&mut self.sample, known.connection.key());
+        }
+    }
+
+    /// Adds clients of the open connections to the sample.
+    pub(super) fn sample_open_connections(&mut self) {
+        for key in self.open.keys() {
+            add_to_sample(&mut self.sample, *key);
+        }
+    }
+
+    /// Some clients since the last call, each after its frontend: at least one for each frontend that
+    /// has had any.
+    pub(super) fn take_sample(&mut self) -> Vec<(SocketAddr, IpAddr)> {
+        let sample = std::mem::take(&mut self.sample).into_iter();
+        sample
+            .flat_map(|(frontend, clients)| clients.into_iter().map(move |one| (frontend, one)))
+            .collect()
     }
 
     fn remove_from_table(&mut self, key: ConnectionKey) -> Option<KnownConnection> {

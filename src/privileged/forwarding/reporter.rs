@@ -11,6 +11,13 @@ use super::reconciler::ConntrackReconciler;
 /// The shortest time between two state reports that differ only in their counters.
 const COUNT_INTERVAL: Duration = Duration::from_millis(500);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between two samples of clients. A reload can replace the forwarder at any time, so
+/// the first client of a quiet frontend is reported at once.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the open connections are sampled.
+const OPEN_SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
+/// So many clients fit into a packet.
+const CLIENTS_PER_REPORT: usize = 1024;
 /// How often the host's firewall is read.
 const FIREWALL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -23,6 +30,8 @@ pub(super) struct Reporter {
     read_firewall_at: Instant,
     last_state: Option<(ForwarderState, Instant)>,
     heartbeat_at: Instant,
+    sample_at: Instant,
+    sample_open_at: Instant,
 }
 
 impl Reporter {
@@ -33,6 +42,8 @@ impl Reporter {
             read_firewall_at: now,
             last_state: None,
             heartbeat_at: now,
+            sample_at: now,
+            sample_open_at: now,
         }
     }
 
@@ -73,6 +84,17 @@ impl Reporter {
                 },
                 now,
             ));
+        }
+        if now >= self.sample_open_at {
+            self.sample_open_at = now + OPEN_SAMPLE_INTERVAL;
+            replica.sample_open_connections();
+        }
+        if now >= self.sample_at {
+            for clients in replica.take_sample().chunks(CLIENTS_PER_REPORT) {
+                self.sample_at = now + SAMPLE_INTERVAL;
+                // If the daemon's socket is full, later connections take the place of these.
+                let _ = channel.queue_message(&ForwarderReport::Clients(clients.to_vec()));
+            }
         }
         if now >= self.heartbeat_at && channel.queue_message(&ForwarderReport::Heartbeat).is_ok() {
             self.heartbeat_at = now + HEARTBEAT_INTERVAL;

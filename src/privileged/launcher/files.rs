@@ -55,14 +55,14 @@ enum Content {
 impl ConfigFiles {
     /// Reads the configuration file `path`, and the files that it names.
     pub fn read(path: &Path) -> Self {
-        Self::read_and_parse(path).0
+        Self::read_and_parse(FileCopy::read(path)).0
     }
 
-    /// Reads the configuration file `path` and the files that it names. Returns the copies, and the
-    /// parsed configuration unless it is invalid.
-    fn read_and_parse(path: &Path) -> (Self, Option<Config>) {
+    /// Reads the files that a configuration names. Returns the copies, and the parsed configuration
+    /// unless it is invalid.
+    fn read_and_parse(config: FileCopy) -> (Self, Option<Config>) {
         let mut files = Self {
-            config: FileCopy::read(path),
+            config,
             named: Vec::new(),
             interfaces: BTreeMap::new(),
         };
@@ -86,6 +86,14 @@ impl ConfigFiles {
         config::interfaces::set_defaults(&mut config, &self.interfaces);
         clock::release_free_memory();
         Ok((config, lints))
+    }
+
+    /// The bytes of the configuration file. `None` if it could not be read.
+    pub(super) fn text(&self) -> Option<&[u8]> {
+        match &self.config.content {
+            Content::Read { bytes, .. } => Some(bytes),
+            Content::Unreadable { .. } => None,
+        }
     }
 
     /// Opens the copy of a file that the configuration names. It has the permission bits of the
@@ -200,9 +208,28 @@ struct StoredConfigFiles {
 
 impl ConfigFileStore {
     /// Reads the configuration file and the files that it names, and stores the copies as a version
-    /// that a daemon may apply.
-    pub(super) fn read_new_candidate(&mut self, path: &Path) -> &ConfigFiles {
-        let (files, config) = ConfigFiles::read_and_parse(path);
+    /// that a daemon may apply. The result has no configuration if the file has mistakes.
+    pub(super) fn read_new_candidate(&mut self, path: &Path) -> (&ConfigFiles, Option<&Config>) {
+        self.add_candidate(FileCopy::read(path))
+    }
+
+    /// As [`read_new_candidate`](Self::read_new_candidate), with `text` in the place of the file.
+    pub(super) fn add_candidate_with_text(
+        &mut self,
+        path: &Path,
+        text: &[u8],
+    ) -> (&ConfigFiles, Option<&Config>) {
+        self.add_candidate(FileCopy {
+            path: path.into(),
+            content: Content::Read {
+                mode: 0o600,
+                bytes: text.to_vec(),
+            },
+        })
+    }
+
+    fn add_candidate(&mut self, config: FileCopy) -> (&ConfigFiles, Option<&Config>) {
+        let (files, config) = ConfigFiles::read_and_parse(config);
         self.candidates.retain(|stored| stored.files != files);
         if self.candidates.len() >= MAX_CANDIDATES {
             self.candidates.remove(0);
@@ -211,7 +238,14 @@ impl ConfigFileStore {
             files,
             config: OnceCell::from(config),
         });
-        &self.candidates[self.candidates.len() - 1].files
+        let added = &self.candidates[self.candidates.len() - 1];
+        (&added.files, added.config())
+    }
+
+    /// The text and the configuration with which the daemon runs.
+    pub(super) fn last_applied_config(&self) -> Option<(&[u8], &Config)> {
+        let working = self.working.as_ref()?;
+        working.files.text().zip(working.config())
     }
 
     pub(super) fn last_applied_files(&self) -> Option<&ConfigFiles> {

@@ -10,6 +10,7 @@
 //! The launcher reads nothing from the network. It starts another daemon if one is killed, and does
 //! for the daemon what needs privileges: start a guard, listen on a port below 1024, read the
 //! configuration, and compare a new one with the firewall. After a crash the next daemon gets the [`files`] with which the last one ran.
+//! A start gets the last [`accepted`] file if the one on disk has mistakes or was refused.
 //! When the launcher dies, the kernel kills the daemon, and the guard removes the VIPs.
 //!
 //! The launcher treats the daemon as hostile. It does only what the configuration names, and sends
@@ -19,6 +20,7 @@
 //! For an upgrade the launcher starts a new daemon beside the old one, and then executes the new
 //! binary itself, with the same process id.
 
+pub mod accepted;
 pub mod channel;
 mod children;
 pub(crate) mod decoy;
@@ -30,6 +32,7 @@ mod program;
 pub(crate) mod scope;
 mod seccomp;
 mod signals;
+pub mod start;
 
 use std::fs::File;
 use std::io;
@@ -46,10 +49,12 @@ use rustix::process::{
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
 
+use self::accepted::Refusal;
 use self::channel::{Channel, Received, encode, send_packet};
 use self::files::{ConfigFiles, FilesDigest, from_memory_file};
 use self::privileges::User;
 use self::scope::Scope;
+use self::start::StartFiles;
 
 pub use self::process::main;
 pub use self::signals::Signals;
@@ -114,12 +119,16 @@ pub enum Request {
     /// Read the configuration and the files that it names, and reply with the [`ConfigFiles`].
     ReadFiles,
     /// The daemon runs with the configuration files that have this digest. Keep them for a restart
-    /// after a crash.
+    /// after a crash, and store the configuration as the accepted one.
     KeepFiles(FilesDigest),
     /// Reply with the configuration files with which the last daemon ran, if there was one.
     WorkingFiles,
     /// Start a firewall trial for the files with this digest. It writes to the attached socket.
     TryFirewall(FilesDigest),
+    /// Reply with the [`StartFiles`]. Only the first daemon may ask.
+    StartFiles,
+    /// Store that a reload has refused a configuration.
+    StoreRefusal(Refusal),
 }
 
 /// Sets `IP_TRANSPARENT`, which needs `CAP_NET_ADMIN` and also works on IPv6 sockets. Accepted
@@ -268,6 +277,19 @@ impl Launcher {
                 .ok_or(io::ErrorKind::InvalidData)?
                 .into(),
         )
+    }
+
+    /// Makes the launcher choose and read the files for the node's start.
+    pub fn read_start_files(&self) -> io::Result<StartFiles> {
+        let file = self.request_and_wait_for_reply(&Request::StartFiles, None)?;
+        from_memory_file(file.ok_or(io::ErrorKind::InvalidData)?.into())
+    }
+
+    /// Makes the launcher store a refusal for the next start.
+    pub fn store_refusal(&self, refusal: Refusal) {
+        if let Err(error) = self.send(&Request::StoreRefusal(refusal), None) {
+            tracing::warn!(%error, "the next start would apply the refused file");
+        }
     }
 
     /// The configuration files with which the last daemon ran before it crashed. `None` at the

@@ -20,6 +20,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 use tokio::time::{Instant, timeout};
 
+use super::accepted::{AcceptedFile, state_directory};
 use super::channel::{Channel, Received, register_with_tokio};
 use super::children::{Child, HelperProcesses};
 use super::decoy::tproxy_decoy_address;
@@ -29,6 +30,7 @@ use super::program::{
     CHILDREN, DECOYS, FILES, Program, installed_binary_path, set_signals_blocked,
 };
 use super::scope::Scope;
+use super::start::{self, short_digest};
 use super::{Reply, Request, Role, Signals, ignore_signals, log};
 use crate::netlink::IpVersion;
 use chinthe_wire::vrrp;
@@ -45,9 +47,9 @@ const RESET_TIME: Duration = Duration::from_millis(200);
 const MAX_HELPERS: usize = 8;
 
 /// Runs the launcher until the daemon exits by itself or is stopped, and returns the daemon's exit
-/// status. The daemon gets the arguments of this process, which is `chinthe run …`. `config` is the
-/// configuration file named in them.
-pub fn main(config: PathBuf) -> ExitCode {
+/// status. The daemon gets the arguments of this process, which is `chinthe run …`. `config` and
+/// `node` are the configuration file and the node's name in them.
+pub fn main(config: PathBuf, node: Option<&str>) -> ExitCode {
     // Ignore two signals that would kill the node; all child processes inherit this. Log rotation
     // tools send `SIGUSR1`, and a log that exceeds `ulimit -f` causes `SIGXFSZ`.
     ignore_signals(&[libc::SIGUSR1, libc::SIGXFSZ]);
@@ -55,7 +57,7 @@ pub fn main(config: PathBuf) -> ExitCode {
         .enable_all()
         .build();
     let run = |runtime: tokio::runtime::Runtime| {
-        runtime.block_on(async { LauncherProcess::new(config)?.run().await })
+        runtime.block_on(async { LauncherProcess::new(config, node)?.run().await })
     };
     runtime.and_then(run).unwrap_or_else(|error| {
         log::error(format!(
@@ -68,6 +70,8 @@ pub fn main(config: PathBuf) -> ExitCode {
 struct LauncherProcess {
     config: PathBuf,
     files: ConfigFileStore,
+    accepted: AcceptedFile,
+    attempt: Attempt,
     signals: Signals,
     child_ended: SignalStream,
     helpers: HelperProcesses,
@@ -90,6 +94,17 @@ struct LauncherProcess {
     is_stopping: bool,
     /// A daemon has crashed, and no other one has completed its start since then.
     is_recovering: bool,
+}
+
+/// What the first daemon starts with. All are `Ordinary` once a daemon runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    Ordinary,
+    /// A reload has found that the file doesn't suit the host. If the start fails, the copy follows.
+    Doubtful,
+    AfterFailure,
+    /// The file needs `--force`, but there is no copy. It doesn't become the accepted one by the start.
+    Refused,
 }
 
 /// A running daemon process, and the launcher's connection to it.
@@ -135,10 +150,12 @@ impl Daemon {
 }
 
 impl LauncherProcess {
-    fn new(config: PathBuf) -> io::Result<Self> {
+    fn new(config: PathBuf, node: Option<&str>) -> io::Result<Self> {
         let signals = Signals::new()?;
         set_signals_blocked(false);
         Ok(Self {
+            accepted: AcceptedFile::open(state_directory(), &config, node),
+            attempt: Attempt::Ordinary,
             config,
             files: ConfigFileStore::default(),
             signals,
@@ -167,6 +184,11 @@ impl LauncherProcess {
             let was_short = started_at.elapsed() < SHORT_LIFE;
             self.new_daemon = None;
             self.helpers.clean_up_after_daemon_exit().await;
+            let has_failed = status.exit_status().is_some_and(|code| code != 0);
+            if has_failed && self.attempt == Attempt::Doubtful && !self.is_stopping {
+                self.attempt = Attempt::AfterFailure;
+                continue;
+            }
             // If the daemon has exited by itself, exit with its status. The exception is a failed
             // start after a crash: the node has run with these files, and what is missing on the
             // host, such as an address or a port, may come back. So keep retrying.
@@ -200,8 +222,10 @@ impl LauncherProcess {
                 // Read the dead daemon's last requests: it may have applied other files just before
                 // it died, and the next daemon has to start with those.
                 while let Ok(Received::Messages(requests, _)) = daemon.channel.get_mut().receive() {
-                    if let [Request::KeepFiles(digest)] = requests[..] {
-                        self.keep_config_files_for_restart(digest);
+                    match &requests[..] {
+                        [Request::KeepFiles(digest)] => self.keep_config_files_for_restart(*digest),
+                        [Request::StoreRefusal(refusal)] => self.accepted.refuse(refusal.clone()),
+                        _ => {}
                     }
                 }
                 return Ok(status);
@@ -283,13 +307,27 @@ impl LauncherProcess {
     }
 
     fn read_config_into_memory_file(&mut self) -> io::Result<File> {
-        let files = to_memory_file(self.files.read_new_candidate(&self.config));
+        let files = to_memory_file(self.files.read_new_candidate(&self.config).0);
         if let Some(forwarder) = &self.forwarder {
             // Send the forwarder its new scope before the daemon gets the files and can order
             // anything new. The send fails only if the forwarder has ended.
             let _ = self.send_allowed_scope_to_helper(forwarder);
         }
         files
+    }
+
+    fn choose_start_files(&mut self) -> io::Result<File> {
+        if self.files.last_applied_files().is_some() {
+            return Err(permission_denied_error());
+        }
+        let has_failed = self.attempt == Attempt::AfterFailure;
+        let start = start::choose(&self.config, &mut self.files, &self.accepted, has_failed);
+        self.attempt = match start.refusal.as_ref().filter(|_| !start.is_copy) {
+            Some(refusal) if refusal.needs_force => Attempt::Refused,
+            Some(_) if !has_failed && self.accepted.text().is_some() => Attempt::Doubtful,
+            _ => Attempt::Ordinary,
+        };
+        to_memory_file(&start)
     }
 
     fn start_new_daemon(&mut self, upgrade: bool, old_daemon: Option<OwnedFd>) -> io::Result<()> {
@@ -337,6 +375,7 @@ impl LauncherProcess {
     /// Executes the daemon's binary in the launcher's process. Process id, privileges and child
     /// processes stay.
     async fn exec_upgraded_binary(&mut self, daemon: &Daemon) {
+        self.accepted.flush();
         set_signals_blocked(true);
         // Pass on the signals that tokio has already caught, because they would be lost in the
         // `exec`.
@@ -433,7 +472,9 @@ impl LauncherProcess {
             }
             Request::Kill(role) => return self.helpers.kill_all_with_role(role),
             Request::KeepFiles(digest) => return self.keep_config_files_for_restart(digest),
+            Request::StoreRefusal(refusal) => return self.accepted.refuse(refusal),
             Request::TakeOver | Request::Upgrade => return,
+            Request::StartFiles => self.choose_start_files().map(Some),
             Request::CheckProgram if self.program.is_same_file_as(&self.installed) => Ok(None),
             Request::CheckProgram => Err(io::ErrorKind::NotFound.into()),
             Request::Bind(address) => self
@@ -504,10 +545,15 @@ impl LauncherProcess {
 
     fn keep_config_files_for_restart(&mut self, digest: FilesDigest) {
         self.is_recovering = false;
+        let attempt = std::mem::replace(&mut self.attempt, Attempt::Ordinary);
         if !self.files.mark_as_applied(digest, &self.config) {
             log::warn(
                 "the files have changed while the daemon read them; after a crash it would start with other ones",
             );
+        } else if attempt != Attempt::Refused
+            && let Some((text, config)) = self.files.last_applied_config()
+        {
+            self.accepted.accept(text, short_digest(config));
         }
     }
 

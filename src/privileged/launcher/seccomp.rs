@@ -49,6 +49,10 @@ const REFUSED_CALLS: [i64; 31] = [
     SYS_userfaultfd,
 ];
 
+/// The system calls that set an extended attribute. With them a daemon could seal a forged copy of the
+/// configuration (`accepted.rs`). The last one is `setxattrat`, which has this number on all architectures.
+const SEALING_CALLS: [i64; 4] = [SYS_setxattr, SYS_lsetxattr, SYS_fsetxattr, 463];
+
 /// The system calls that guard and forwarder may make with any arguments.
 const HELPER_CALLS: &[i64] = &[
     // Operations on descriptors that are already open.
@@ -129,6 +133,13 @@ pub(super) fn install_daemon_filter() -> io::Result<()> {
         &REFUSED_CALLS,
         &[typing, namespace],
         refusal(EPERM),
+        SeccompAction::Allow,
+    )?;
+    // With this error, `cp`, `install` and `sed -i` go on as on a file system without such attributes.
+    install_seccomp_filter(
+        &SEALING_CALLS,
+        &[],
+        refusal(EOPNOTSUPP),
         SeccompAction::Allow,
     )?;
     // Refuse `clone3`, because a filter can't read its flags. With `ENOSYS` a libc falls back to

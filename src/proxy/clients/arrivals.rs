@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_model::{ServiceId, Time};
@@ -16,7 +17,7 @@ const PERIOD: Duration = Duration::from_secs(5);
 const SETS: usize = 256;
 const WAYS: usize = 8;
 
-/// The tables of the last minute, the oldest first. They have 1 MB at most.
+/// The tables of the last minute, the oldest first. They have 1.5 MB at most, and 7 MB of server names.
 #[derive(Debug, Default)]
 pub(crate) struct Arrivals(VecDeque<Table>);
 
@@ -24,21 +25,33 @@ pub(crate) struct Arrivals(VecDeque<Table>);
 struct Table {
     began_at: Time,
     full_at: Time,
-    sets: Box<[Vec<Row>; SETS]>,
+    sets: Box<[Vec<ArrivalCount>; SETS]>,
 }
 
-#[derive(Debug, Clone, Copy)]
-struct Row {
-    service: ServiceId,
-    address: IpAddr,
-    count: u32,
+/// The new connections of one address at one service, within a few seconds.
+#[derive(Debug, Clone)]
+pub struct ArrivalCount {
+    /// The service that has admitted them.
+    pub service: ServiceId,
+    /// The client's address, from the PROXY header if there was one.
+    pub address: IpAddr,
+    /// The TLS server name of the first one.
+    pub server_name: Option<Arc<str>>,
+    /// Their number.
+    pub count: u32,
     /// The connections of the addresses that had this row before.
     inherited: u32,
 }
 
 impl Arrivals {
     #[inline]
-    pub(crate) fn record(&mut self, service: ServiceId, address: IpAddr, now: Time) {
+    pub(crate) fn record(
+        &mut self,
+        service: ServiceId,
+        address: IpAddr,
+        server_name: Option<&Arc<str>>,
+        now: Time,
+    ) {
         let table = match self.0.back_mut() {
             Some(table) if now < table.full_at => table,
             _ => self.begin_table(now),
@@ -49,7 +62,7 @@ impl Arrivals {
             .find(|row| row.address == address && row.service == service)
         {
             Some(row) => row.count += 1,
-            None => add(set, service, address),
+            None => add(set, service, address, server_name),
         }
     }
 
@@ -65,19 +78,24 @@ impl Arrivals {
     }
 
     /// The counts of the last minute. An address can have several.
-    pub(crate) fn counts(&self, now: Time) -> Vec<(ServiceId, IpAddr, u32)> {
+    pub(crate) fn counts(&self, now: Time) -> Vec<ArrivalCount> {
         let tables = self.0.iter().filter(|table| now < table.began_at + WINDOW);
         let rows = tables.flat_map(|table| table.sets.iter().flatten());
-        rows.map(|row| (row.service, row.address, row.count))
-            .collect()
+        rows.cloned().collect()
     }
 }
 
 #[inline(never)]
-fn add(set: &mut Vec<Row>, service: ServiceId, address: IpAddr) {
-    let row = |inherited| Row {
+fn add(
+    set: &mut Vec<ArrivalCount>,
+    service: ServiceId,
+    address: IpAddr,
+    server_name: Option<&Arc<str>>,
+) {
+    let row = |inherited| ArrivalCount {
         service,
         address,
+        server_name: server_name.cloned(),
         count: 1,
         inherited,
     };
@@ -112,8 +130,8 @@ mod tests {
 
     fn count_of(arrivals: &Arrivals, service: ServiceId, number: u32, now: Time) -> u32 {
         let counts = arrivals.counts(now).into_iter();
-        let own = counts.filter(|row| (row.0, row.1) == (service, address(number)));
-        own.map(|(.., count)| count).sum()
+        let own = counts.filter(|row| (row.service, row.address) == (service, address(number)));
+        own.map(|row| row.count).sum()
     }
 
     #[test]
@@ -121,9 +139,9 @@ mod tests {
         let (mut arrivals, now) = (Arrivals::default(), Time::ZERO);
         for number in 0..500 {
             for _ in 0..=number % 7 {
-                arrivals.record(WEB, address(number), now);
+                arrivals.record(WEB, address(number), None, now);
             }
-            arrivals.record(ServiceId(2), address(number), now);
+            arrivals.record(ServiceId(2), address(number), None, now);
         }
         for number in 0..500 {
             assert_eq!(count_of(&arrivals, WEB, number, now), 1 + number % 7);
@@ -136,7 +154,7 @@ mod tests {
         let mut arrivals = Arrivals::default();
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
         for second in 0..200 {
-            arrivals.record(WEB, address(1), at(second));
+            arrivals.record(WEB, address(1), None, at(second));
         }
         assert_eq!(count_of(&arrivals, WEB, 1, at(199)), 60);
         assert_eq!(count_of(&arrivals, WEB, 1, at(230)), 25);
@@ -149,10 +167,10 @@ mod tests {
         let (mut arrivals, now) = (Arrivals::default(), Time::ZERO);
         for number in 0..1_000_000 {
             // Each address connects twice, and so outweighs a newcomer that inherits nothing.
-            arrivals.record(WEB, address(100 + number), now);
-            arrivals.record(WEB, address(100 + number), now);
+            arrivals.record(WEB, address(100 + number), None, now);
+            arrivals.record(WEB, address(100 + number), None, now);
             if number >= 500_000 && number % 250 == 0 {
-                arrivals.record(WEB, address(1), now);
+                arrivals.record(WEB, address(1), None, now);
             }
         }
         assert_eq!(arrivals.counts(now).len(), SETS * WAYS);
@@ -160,7 +178,7 @@ mod tests {
         let others = arrivals
             .counts(now)
             .into_iter()
-            .filter(|row| row.1 != address(1));
-        assert_eq!(others.map(|row| row.2).max(), Some(2));
+            .filter(|row| row.address != address(1));
+        assert_eq!(others.map(|row| row.count).max(), Some(2));
     }
 }

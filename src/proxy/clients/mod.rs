@@ -3,3 +3,4 @@
 pub(crate) mod arrivals;
 pub(crate) mod orders;
 pub(crate) mod refusals;
+pub(crate) mod sample;

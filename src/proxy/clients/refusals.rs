@@ -1,7 +1,7 @@
 //! The addresses that a service has refused last, on all workers.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::model::report::{Rejection, ReportLimiter};
 use crate::model::source::Source;
@@ -12,10 +12,12 @@ const MAX_ADDRESSES: usize = 256;
 const MAX_OF_ONE_SOURCE: usize = 64;
 
 /// The refusals of one address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     /// The client's address, from the PROXY header if there was one.
     pub address: IpAddr,
+    /// The TLS server name of the last refused connection.
+    pub server_name: Option<Arc<str>>,
     /// How often it was refused since it has been among the latest addresses.
     pub count: u64,
     /// The reason of the last refusal.
@@ -37,10 +39,17 @@ struct Row {
 
 impl Refusals {
     /// Returns whether the refusal may have a line in the log: once per second for each address.
-    pub(crate) fn record(&self, address: IpAddr, reason: Rejection, now: Time) -> bool {
+    pub(crate) fn record(
+        &self,
+        address: IpAddr,
+        server_name: Option<&Arc<str>>,
+        reason: Rejection,
+        now: Time,
+    ) -> bool {
         let mut rows = self.lock();
         let mut refusal = Refusal {
             address,
+            server_name: server_name.cloned(),
             count: 1,
             reason,
             at: now,
@@ -52,7 +61,10 @@ impl Refusals {
             }
             None => row_to_replace(&rows, address.into()).unwrap_or_else(|| {
                 let log_lines = ReportLimiter::default();
-                rows.push(Row { refusal, log_lines });
+                rows.push(Row {
+                    refusal: refusal.clone(),
+                    log_lines,
+                });
                 rows.len() - 1
             }),
         };
@@ -62,7 +74,7 @@ impl Refusals {
     }
 
     pub(crate) fn list(&self) -> Vec<Refusal> {
-        self.lock().iter().map(|row| row.refusal).collect()
+        self.lock().iter().map(|row| row.refusal.clone()).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Row>> {
@@ -88,9 +100,9 @@ mod tests {
 
     /// Refuses `VICTIM` and then each address. Returns the number of their lines in the log.
     fn flood(refusals: &Refusals, addresses: impl Iterator<Item = IpAddr>) -> usize {
-        assert!(refusals.record(VICTIM, Rejection::SourceLimit, Time::ZERO));
+        assert!(refusals.record(VICTIM, None, Rejection::SourceLimit, Time::ZERO));
         let is_logged =
-            |address: &IpAddr| refusals.record(*address, Rejection::NotAllowed, Time::ZERO);
+            |address: &IpAddr| refusals.record(*address, None, Rejection::NotAllowed, Time::ZERO);
         addresses.filter(is_logged).count()
     }
 
@@ -99,7 +111,7 @@ mod tests {
         let (refusals, flooder) = (Refusals::default(), IpAddr::from([192, 0, 2, 99]));
         assert_eq!(flood(&refusals, std::iter::repeat_n(flooder, 1000)), 1);
         let later = Time::ZERO + Duration::from_secs(1);
-        assert!(refusals.record(flooder, Rejection::Blocked, later));
+        assert!(refusals.record(flooder, None, Rejection::Blocked, later));
         let rows = refusals.list().into_iter();
         assert_eq!(
             rows.map(|one| (one.address, one.count, one.reason, one.at))

@@ -1,6 +1,7 @@
 //! What depends on a client's address: blocks, rules and limits, and the record of who has come.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use super::WorkerContext;
 use crate::limits::sources::SourcePermit;
@@ -8,6 +9,7 @@ use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
 use crate::model::report::{ProxyReport, Rejection};
 use crate::model::source::{Source, SourceLimits};
+use chinthe_config::SampledClient;
 use chinthe_model::EndpointId;
 
 impl WorkerContext {
@@ -18,6 +20,7 @@ impl WorkerContext {
         &mut self,
         service: ServiceIndex,
         address: IpAddr,
+        server_name: Option<&Arc<str>>,
     ) -> Result<Option<SourcePermit>, Rejection> {
         if let Some(reason) = self.refusal_by_address(service, address) {
             return Err(reason);
@@ -28,8 +31,23 @@ impl WorkerContext {
             None
         };
         let id = self.service_id(service);
-        self.arrivals.record(id, address, self.now);
+        self.arrivals.record(id, address, server_name, self.now);
         Ok(permit)
+    }
+
+    /// Offers a client with this result of [`take_permit`](Self::take_permit) to the sample. One that the
+    /// file refuses has nothing to lose by another file.
+    pub(crate) fn sample<T>(
+        &mut self,
+        permit: &Result<T, Rejection>,
+        facts: impl FnOnce() -> Option<SampledClient>,
+    ) {
+        if !matches!(permit, Err(Rejection::NotAllowed))
+            && let Some(mut client) = facts()
+        {
+            client.was_blocked = matches!(permit, Err(Rejection::Blocked));
+            self.sampler.offer(client, self.now);
+        }
     }
 
     /// Why a service refuses each client with this address, if it does.
@@ -89,13 +107,15 @@ impl WorkerContext {
         &self,
         service: ServiceIndex,
         client: SocketAddr,
+        server_name: Option<&Arc<str>>,
         reason: Rejection,
         is_logged: bool,
     ) {
-        let may_log = self.plan.refusals[service.position()].record(client.ip(), reason, self.now);
+        let refusals = &self.plan.refusals[service.position()];
+        let may_log = refusals.record(client.ip(), server_name, reason, self.now);
         if may_log
             && !is_logged
-            && let Some(mut record) = self.begin_record(service, || Some(client))
+            && let Some(mut record) = self.begin_record(service, server_name, || Some(client))
         {
             record.end = CloseReason::Rejected(reason);
             (record.service_connections, record.node_connections) = self.open_connections(service);

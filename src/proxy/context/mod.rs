@@ -2,7 +2,6 @@
 
 pub(crate) mod admission;
 mod clients;
-mod frontends;
 pub(crate) mod service_table;
 
 use std::cell::Cell;
@@ -10,18 +9,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mio::Registry;
 
 use self::admission::NodeLimits;
-use self::frontends::{ClientSample, UsedFrontends};
 use self::service_table::WorkerPlan;
 use crate::balance::pools::PoolTable;
 use crate::balance::selection::BackendSelection;
 use crate::clients::arrivals::Arrivals;
 use crate::clients::orders::OrderTable;
+use crate::clients::sample::Sampler;
 use crate::counters::worker::{
     Count, TargetCounters, WorkerBackendCounters, WorkerServiceCounters,
 };
@@ -29,13 +29,13 @@ use crate::limits::load::BackendPermit;
 use crate::model::clock::now;
 use crate::model::plan::ServiceIndex;
 use crate::model::record::{ConnectionRecord, LoggedService};
-use crate::model::report::{ConnectFailure, ProxyReport, ReportLimiter, SampleLimiter};
+use crate::model::report::{ConnectFailure, ProxyReport, ReportLimiter};
 use crate::model::routes::Routes;
 use crate::model::ticket::Ticket;
 use crate::ports::SourcePorts;
 use crate::socket::connect::ConnectTime;
 use crate::socket::flow::TransferBuffers;
-use chinthe_config::{self as config, Timeouts};
+use chinthe_config::{self as config, SampledClient, Timeouts};
 use chinthe_model::{BackendId, EndpointId, PoolTarget, ServiceId, Time};
 
 pub(crate) struct WorkerContext {
@@ -45,6 +45,7 @@ pub(crate) struct WorkerContext {
     pub(crate) pools: Arc<PoolTable>,
     pub(crate) orders: Arc<OrderTable>,
     pub(crate) arrivals: Arrivals,
+    sampler: Sampler,
     /// The worker's number, from 0.
     number: usize,
     pub(crate) limits: Arc<NodeLimits>,
@@ -55,12 +56,8 @@ pub(crate) struct WorkerContext {
     /// Clients that wait for a verdict try again in this loop, because a backend has accepted a
     /// connection.
     pub(crate) retry_waiting: bool,
-    /// Selects the long connections whose end is recorded as a use of their frontend.
-    pub(crate) closed_samples: SampleLimiter,
     /// This worker's part of [`NodeLimits::undecided`], the oldest first.
     pub(crate) undecided: BTreeSet<Ticket>,
-    /// Selects the clients that are recorded for a service that their server name has chosen.
-    named_samples: BTreeMap<ServiceIndex, ReportLimiter>,
     plan: WorkerPlan,
     connect_times: BTreeMap<BackendId, ConnectTime>,
     /// Emptied when plan or pools change.
@@ -92,6 +89,7 @@ impl WorkerContext {
         Self {
             registry,
             buffers: TransferBuffers::new(config.pipes),
+            sampler: Sampler::new(config.sample.clone()),
             config,
             shared,
             pools: Arc::default(),
@@ -102,9 +100,7 @@ impl WorkerContext {
             is_accept_queue_due: Cell::new(false),
             has_retrying_clients: false,
             retry_waiting: false,
-            closed_samples: SampleLimiter::default(),
             undecided: BTreeSet::new(),
-            named_samples: BTreeMap::new(),
             plan,
             connect_times: BTreeMap::new(),
             target_counters: BTreeMap::new(),
@@ -145,25 +141,6 @@ impl WorkerContext {
     /// `None` if the listener at this address has only one service.
     pub(crate) fn routes_at(&self, listener: SocketAddr) -> Option<Arc<Routes>> {
         self.plan.routes.get(&listener).cloned()
-    }
-
-    /// Records one client per second of a service that shares its listener, for the trial of a reload.
-    pub(crate) fn sample_named_client(
-        &mut self,
-        service: ServiceIndex,
-        client: &std::net::TcpStream,
-    ) {
-        if self
-            .named_samples
-            .entry(service)
-            .or_default()
-            .is_due(self.now)
-            && let Ok(source) = client.peer_addr()
-        {
-            self.shared
-                .clients
-                .record(self.service_id(service), source.ip());
-        }
     }
 
     /// See [`Proxy::watch_clients`](crate::Proxy::watch_clients).
@@ -264,13 +241,14 @@ impl WorkerContext {
     pub(crate) fn begin_record(
         &self,
         service: ServiceIndex,
+        server_name: Option<&Arc<str>>,
         client: impl FnOnce() -> Option<SocketAddr>,
     ) -> Option<Box<ConnectionRecord>> {
         let service = self.logged(service)?;
-        Some(Box::new(ConnectionRecord::new(
-            Arc::clone(service),
-            client(),
-        )))
+        Some(Box::new(ConnectionRecord {
+            server_name: server_name.cloned(),
+            ..ConnectionRecord::new(Arc::clone(service), client())
+        }))
     }
 
     pub(crate) fn counters(&self, service: ServiceIndex) -> &WorkerServiceCounters {
@@ -366,6 +344,7 @@ pub(crate) struct WorkerConfig {
     /// How many pipes each worker may have.
     pub(crate) pipes: usize,
     pub(crate) source_ports: Arc<SourcePorts>,
+    pub(crate) sample: SyncSender<Box<SampledClient>>,
     pub(crate) report: Box<dyn Fn(ProxyReport) + Send + Sync>,
     pub(crate) log: Box<dyn Fn(Box<ConnectionRecord>) + Send + Sync>,
 }
@@ -381,8 +360,6 @@ pub(crate) struct WorkerShared {
     pub(crate) is_watched: AtomicBool,
     /// The worker only tries to lock it.
     pub(crate) accepted: Mutex<Vec<AcceptedClient>>,
-    pub(crate) frontends: UsedFrontends,
-    pub(crate) clients: ClientSample,
 }
 
 /// A TCP client that a worker has accepted.

@@ -40,6 +40,8 @@ pub struct ConnectionRecord {
     pub service: Arc<LoggedService>,
     /// `None` if the client had reset the connection by then.
     pub client: Option<SocketAddr>,
+    /// The TLS server name that the client has asked for, if its listener reads names.
+    pub server_name: Option<Arc<str>>,
     /// `None` if no backend was connected.
     pub served: Option<Served>,
     /// Further attempts to connect to a backend after the first one.
@@ -63,6 +65,7 @@ impl ConnectionRecord {
         Self {
             service,
             client,
+            server_name: None,
             served: None,
             retries: 0,
             bytes: Bytes::default(),
@@ -105,7 +108,11 @@ pub(crate) struct MovedRecord {
 
 impl MovedRecord {
     /// The record refers to the `configured` service of the new daemon, unless that lacks its backend.
-    pub(crate) fn import(self, configured: Option<&Arc<LoggedService>>) -> Box<ConnectionRecord> {
+    pub(crate) fn import(
+        self,
+        configured: Option<&Arc<LoggedService>>,
+        server_name: Option<Arc<str>>,
+    ) -> Box<ConnectionRecord> {
         let has_backend = |service: &&Arc<LoggedService>| {
             let mut ids = self.service.backends.keys();
             ids.all(|id| service.backends.contains_key(id))
@@ -113,6 +120,7 @@ impl MovedRecord {
         let configured = configured.filter(has_backend).cloned();
         let service = configured.unwrap_or_else(|| Arc::new(self.service));
         Box::new(ConnectionRecord {
+            server_name,
             served: self.served,
             retries: self.retries,
             bytes: self.bytes,
@@ -221,6 +229,8 @@ pub struct OpenConnection {
     pub transport: Transport,
     /// The client's address, from the PROXY header if there was one.
     pub client: SocketAddr,
+    /// The TLS server name that the client has asked for, if its listener reads names.
+    pub server_name: Option<Arc<str>>,
     /// The backend and its address; `None` while the client waits for one.
     pub backend: Option<(BackendId, SocketAddr)>,
     /// The address and port from which the backend sees the connection.

@@ -151,28 +151,3 @@ impl ReportLimiter {
 }
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Selects the first clients of each second as a sample. To record a client costs system calls and
-/// locks, which a busy listener must not pay for each one.
-#[derive(Debug, Default)]
-pub(crate) struct SampleLimiter {
-    seconds: ReportLimiter,
-    left: u8,
-}
-
-impl SampleLimiter {
-    /// Whether the client that arrives now belongs to the sample.
-    #[inline]
-    pub(crate) fn is_due(&mut self, now: Time) -> bool {
-        if self.seconds.is_due(now) {
-            self.left = SAMPLES_PER_SECOND;
-        }
-        let is_due = self.left > 0;
-        if is_due {
-            self.left -= 1;
-        }
-        is_due
-    }
-}
-
-const SAMPLES_PER_SECOND: u8 = 32;

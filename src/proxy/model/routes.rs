@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::plan::ServiceIndex;
-use chinthe_config::{NameRoutes, name_keys_for};
+use chinthe_config::{NameRoutes, RequestedName, choose_by_name};
 use chinthe_model::ServiceId;
 
 /// [`NameRoutes`] for the workers. A client keeps those of its arrival.
@@ -36,10 +36,13 @@ impl Routes {
         }
     }
 
-    /// The service for a client with this name in lower case. `None` if the client gets a reset.
-    pub(crate) fn choose(&self, name: Option<&str>) -> Option<ServiceIndex> {
-        let mut keys = name.into_iter().flat_map(name_keys_for);
-        keys.find_map(|key| self.names.get(key).copied())
-            .unwrap_or(self.default)
+    /// The service for a client with this name in lower case, or `None` if the client gets a reset. The
+    /// second value is the name for lists and logs.
+    pub(crate) fn choose(
+        &self,
+        name: Option<&str>,
+    ) -> (Option<ServiceIndex>, Option<RequestedName>) {
+        let (service, key) = choose_by_name(name, |key| self.names.get(key).copied(), self.default);
+        (service, name.map(|name| RequestedName::new(name, key)))
     }
 }

@@ -10,7 +10,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{datagram, replies, side};
 use crate::model::plan::ServiceIndex;
-use crate::model::report::{ReportLimiter, SampleLimiter};
+use crate::model::report::ReportLimiter;
 use crate::model::routes::Routes;
 use crate::model::ticket::{Places, Ticket};
 use chinthe_config::Transport;
@@ -144,8 +144,6 @@ pub(crate) struct Listener {
     /// A ticket for each client that waits here at a limit, the oldest first.
     pub(crate) tickets: VecDeque<Ticket>,
     pub(crate) full_reports: ReportLimiter,
-    /// Each listener has a sample of its own, so that a busy one doesn't hide a quiet one.
-    pub(crate) samples: SampleLimiter,
 }
 
 impl Listener {

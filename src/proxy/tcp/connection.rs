@@ -5,6 +5,7 @@ pub(crate) mod moved;
 
 use std::io::{ErrorKind, Read};
 use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ use crate::socket::connect::{Connected, StartError};
 use crate::socket::side::Side;
 use crate::socket::token::EventSource;
 use crate::socket::{connect, side};
-use chinthe_config::Transport;
+use chinthe_config::{RequestedName, SampledClient, Transport};
 use chinthe_model::{BackendId, PoolTarget, Time};
 use chinthe_wire::proxy_header::{self, Header};
 
@@ -55,7 +56,7 @@ pub(crate) struct Connection {
     client: Side,
     stage: Stage,
     accepted_at: Time,
-    /// Only with limits per source, a PROXY header or a busy backend. Boxed to keep connections small.
+    /// Only with limits per source, a PROXY header, a server name or a busy backend. Boxed to keep connections small.
     origin: Option<Box<Origin>>,
     /// Only with a connection log.
     record: Option<Box<ConnectionRecord>>,
@@ -162,8 +163,22 @@ struct Origin {
     permit: Option<SourcePermit>,
     /// The addresses of client and target in the PROXY header.
     announced: Option<(SocketAddr, SocketAddr)>,
+    /// Only if services share the listener.
+    server_name: Option<RequestedName>,
     /// Only if the backend is busy.
     source_port: Option<Box<Lease>>,
+}
+
+/// A client without a PROXY header and a server name, for the sample.
+fn direct_client(socket: &TcpStream, address: SocketAddr) -> Option<SampledClient> {
+    Some(SampledClient {
+        transport: Transport::Tcp,
+        frontend: socket.local_addr().ok()?,
+        server_name: None,
+        address: address.ip(),
+        proxy: None,
+        was_blocked: false,
+    })
 }
 
 impl Connection {
@@ -189,7 +204,9 @@ impl Connection {
         } else if needs_header {
             Ok(None)
         } else {
-            context.take_permit(service, sender.ip())
+            let permit = context.take_permit(service, sender.ip(), None);
+            context.sample(&permit, || direct_client(&client, sender));
+            permit
         };
         let origin = match permit {
             Ok(permit) => permit.map(|permit| {
@@ -201,7 +218,7 @@ impl Connection {
             Err(rejection) => {
                 context.counters(service).count_rejection(rejection);
                 if rejection != Rejection::ClientGone {
-                    context.record_refusal(service, sender, rejection, false);
+                    context.record_refusal(service, sender, None, rejection, false);
                 }
                 context.remove_connection(service);
                 side::reset(client);
@@ -254,7 +271,8 @@ impl Connection {
 
     fn admit(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         self.begin_selection(Delays::default(), context);
-        self.record = context.begin_record(self.service, || self.client_address());
+        self.record =
+            context.begin_record(self.service, self.server_name(), || self.client_address());
         self.connect(None, slot, context)
     }
 
@@ -290,7 +308,9 @@ impl Connection {
     /// Applies the service's rules and limits for the client's address.
     fn apply_rules(&mut self, context: &mut WorkerContext) -> Result<(), Outcome> {
         let client = self.client_address().ok_or(CLIENT_GONE)?;
-        let permit = context.take_permit(self.service, client.ip());
+        let permit = context.take_permit(self.service, client.ip(), self.server_name());
+        let facts = self.facts_of(client, context);
+        context.sample(&permit, || facts);
         let permit = permit.map_err(|reason| Outcome::Close(CloseReason::Rejected(reason)))?;
         if permit.is_some() {
             self.origin.get_or_insert_default().permit = permit;
@@ -312,6 +332,34 @@ impl Connection {
 
     fn announced(&self) -> Option<(SocketAddr, SocketAddr)> {
         self.origin.as_ref()?.announced
+    }
+
+    fn server_name(&self) -> Option<&Arc<str>> {
+        Some(&self.origin.as_ref()?.server_name.as_ref()?.text)
+    }
+
+    /// Whether the client has passed the rules of its service.
+    pub(crate) fn is_admitted(&self) -> bool {
+        !matches!(self.stage, Stage::Accepted) && !self.is_undecided()
+    }
+
+    /// The client for the sample. `None` if it has reset the connection.
+    pub(crate) fn facts(&self, context: &WorkerContext) -> Option<SampledClient> {
+        self.facts_of(self.client_address()?, context)
+    }
+
+    fn facts_of(&self, client: SocketAddr, context: &WorkerContext) -> Option<SampledClient> {
+        let socket = self.client.socket();
+        let proxy = match self.announced() {
+            Some(_) => Some(socket.peer_addr().ok()?.ip()),
+            // The header of a proxy's own health check announces no client.
+            None => Some(client.ip()).filter(|ip| context.needs_header(self.service, *ip)),
+        };
+        Some(SampledClient {
+            server_name: (self.origin.as_ref()).and_then(|origin| origin.server_name.clone()),
+            proxy,
+            ..direct_client(socket, client)?
+        })
     }
 
     /// The addresses of client and target. `None` if the client has reset the connection.
@@ -341,11 +389,7 @@ impl Connection {
             .origin
             .as_ref()
             .is_some_and(|origin| origin.permit.is_some());
-        if !has_permit
-            && !matches!(self.stage, Stage::Accepted)
-            && !self.is_undecided()
-            && context.limits_sources(self.service)
-        {
+        if !has_permit && self.is_admitted() && context.limits_sources(self.service) {
             let permit = self
                 .source()
                 .and_then(|source| context.add_permit(self.service, source));
@@ -607,14 +651,6 @@ impl Connection {
             Stage::Relaying(relay) => {
                 let age = context.now.since(self.accepted_at);
                 counters.count_closed(age);
-                // The accept has recorded a short connection.
-                if age >= Duration::from_secs(1)
-                    && context.closed_samples.is_due(context.now)
-                    && let Ok(frontend) = self.client.socket().local_addr()
-                {
-                    let frontends = &context.shared.frontends;
-                    frontends.record(Transport::Tcp, frontend);
-                }
                 let ending = self.exchange.ending(relay.end(&self.client, end), age);
                 let backend = relay.endpoint().address;
                 let state = relay.close(self.client, end, ending, self.reply);
@@ -637,7 +673,8 @@ impl Connection {
         if (has_waited || reason != Rejection::ClientGone)
             && let Some(client) = self.client_address()
         {
-            context.record_refusal(self.service, client, reason, self.record.is_some());
+            let (name, is_logged) = (self.server_name(), self.record.is_some());
+            context.record_refusal(self.service, client, name, reason, is_logged);
         }
     }
 
@@ -678,6 +715,7 @@ impl Connection {
             service: context.service_id(self.service),
             transport: Transport::Tcp,
             client: self.client_address()?,
+            server_name: self.server_name().cloned(),
             backend,
             seen_as: relay.and_then(|relay| relay.backend.socket().local_addr().ok()),
             age: context.now.since(self.accepted_at),

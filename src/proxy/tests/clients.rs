@@ -59,8 +59,8 @@ fn arrivals(service: &Service, host: Ipv4Addr) -> u32 {
         .count_arrivals()
         .into_iter()
         .flat_map(|worker| worker.recv().unwrap());
-    let own = counts.filter(|(id, address, _)| *id == SERVICE && *address == host);
-    own.map(|(.., count)| count).sum()
+    let own = counts.filter(|row| row.service == SERVICE && row.address == host);
+    own.map(|row| row.count).sum()
 }
 
 fn is_refused(host: Ipv4Addr, service: &Service) -> bool {

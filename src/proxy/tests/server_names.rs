@@ -171,6 +171,33 @@ fn the_most_specific_name_wins_and_the_names_of_a_disabled_service_get_a_reset()
 }
 
 #[test]
+fn the_sample_and_the_lists_have_the_requested_name_as_visible_text() {
+    let sites = Sites::start(&NAMED, None);
+    let proxy = &sites.service.proxy;
+    let mut hostile = hello("x-y.a.org");
+    let at = hostile
+        .windows(3)
+        .position(|bytes| bytes == b"x-y")
+        .unwrap();
+    hostile[at + 1] = b'\n';
+    let mut open = sites.send(&hostile);
+    assert_eq!(site(&mut open), Ok('a'));
+    assert_eq!(sites.site_of("c.a.org"), RESET);
+
+    let [sampled] = &proxy.take_sample()[..] else {
+        panic!("only the served client belongs to the sample");
+    };
+    let name = sampled.server_name.as_ref().unwrap();
+    assert_eq!((&*name.text, name.key()), ("x?y.a.org", ".a.org"));
+    assert_eq!(sampled.frontend, open.peer_addr().unwrap());
+    let listed = proxy.list_connections().recv().unwrap();
+    assert_eq!(listed.server_name.as_deref(), Some("x?y.a.org"));
+    let refusals = proxy.refusals().into_iter().flat_map(|(_, all)| all);
+    let refused: Vec<_> = refusals.filter_map(|one| one.server_name).collect();
+    assert_eq!(refused, ["c.a.org".into()]);
+}
+
+#[test]
 fn the_backend_gets_every_byte_of_a_hello_in_many_segments_after_a_proxy_header() {
     let options = NAMED.map(|(name, options)| {
         (
@@ -436,6 +463,11 @@ fn undecided_and_waiting_clients_continue_through_an_upgrade() {
     sites.service = new;
 
     sites.await_places(3, 1);
+    // The new daemon samples the open connections, which have kept their names.
+    wait_until(|| {
+        let sample = sites.service.proxy.take_sample().into_iter();
+        (sample.filter_map(|client| client.server_name)).any(|name| name.key() == "a.org")
+    });
     undecided.write_all(&hello[20..]).unwrap();
     assert_eq!(site(&mut undecided), Ok('b'));
     drop(first);

@@ -30,7 +30,7 @@ use crate::socket::connect::{StartError, start_error};
 use crate::socket::datagram::{self, Batch, Message};
 use crate::socket::listener::{Listener, ListenerId};
 use crate::socket::replies::Delivery;
-use chinthe_config::Transport;
+use chinthe_config::{SampledClient, Transport};
 use chinthe_model::{PoolTarget, Time};
 
 /// The longest datagram that a session keeps for the next backend, in bytes.
@@ -51,6 +51,17 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    pub(crate) fn facts(self) -> SampledClient {
+        SampledClient {
+            transport: Transport::Udp,
+            frontend: self.frontend,
+            server_name: None,
+            address: self.address.ip(),
+            proxy: None,
+            was_blocked: false,
+        }
+    }
+
     pub(crate) fn export(self, listener: &Listener) -> MovedClient {
         MovedClient {
             address: self.address,
@@ -229,7 +240,7 @@ impl Session {
             last_activity: context.now,
             listed_at: context.now,
             bytes: Bytes::default(),
-            record: context.begin_record(service, || Some(client.address)),
+            record: context.begin_record(service, None, || Some(client.address)),
             source: None,
         })
     }
@@ -307,7 +318,9 @@ impl Session {
             last_activity: moved.last_activity,
             listed_at: moved.last_activity,
             bytes: moved.bytes,
-            record: moved.record.map(|one| one.import(context.logged(service))),
+            record: moved
+                .record
+                .map(|one| one.import(context.logged(service), None)),
             source: source.flatten(),
         })
     }
@@ -451,6 +464,7 @@ impl Session {
             service: context.service_id(self.service),
             transport: Transport::Udp,
             client: self.client.address,
+            server_name: None,
             backend: Some((backend, address)),
             seen_as: socket.local_addr().ok(),
             age: context.now.since(self.begun_at),

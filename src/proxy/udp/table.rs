@@ -117,7 +117,7 @@ impl Sessions {
                     self.retry_at = Some(self.retry_at.map_or(until, |at| at.min(until)));
                 } else {
                     context.counters(service).connections.add(1);
-                    context.record_refusal(service, client.address, rejection, false);
+                    context.record_refusal(service, client.address, None, rejection, false);
                     self.count_rejection(service, rejection, context);
                 }
             }
@@ -157,7 +157,9 @@ impl Sessions {
         since: Time,
         context: &mut WorkerContext,
     ) -> Result<usize, Rejection> {
-        let source = context.take_permit(service, client.address.ip())?;
+        let source = context.take_permit(service, client.address.ip(), None);
+        context.sample(&source, || Some(client.facts()));
+        let source = source?;
         let slot = self.reserve_slot();
         let session = self
             .open(service, client, since, slot, context)
@@ -320,7 +322,13 @@ impl Sessions {
                 .shared
                 .shortages
                 .add((rejection == Rejection::Resources).into());
-            context.record_refusal(session.service, session.client.address, rejection, true);
+            context.record_refusal(
+                session.service,
+                session.client.address,
+                None,
+                rejection,
+                true,
+            );
             self.count_rejection(session.service, rejection, context);
         }
         context.limits.sessions.remove_one();

@@ -14,14 +14,13 @@ use socket2::{Socket, Type};
 
 use super::Worker;
 use crate::model::plan::ServiceIndex;
-use crate::model::report::{ProxyReport, ReportLimiter, SampleLimiter};
+use crate::model::report::{ProxyReport, ReportLimiter};
 use crate::model::source::Source;
 use crate::model::ticket::Places;
 use crate::socket::listener::{Listener, ListenerId};
 use crate::socket::token::EventSource;
 use crate::tcp::connection::Connection;
 use crate::tcp::relay::Outcome;
-use chinthe_config::Transport;
 
 /// Clients accepted from one listener before the connections get their turn.
 const ACCEPTS_PER_TURN: usize = 64;
@@ -62,7 +61,6 @@ impl Worker {
             has_backlog: false,
             tickets: VecDeque::new(),
             full_reports: ReportLimiter::default(),
-            samples: SampleLimiter::default(),
         });
         Ok(())
     }
@@ -299,9 +297,6 @@ impl Worker {
             Ok((client, sender)) => {
                 let slot = self.connections.reserve();
                 let client = TcpStream::from(client);
-                if listener.samples.is_due(self.context.now) {
-                    self.record_sample(index, &client, sender);
-                }
                 let (listener, context) = (&self.listeners[index], &mut self.context);
                 let is_routed = listener.routes.is_some();
                 let connection = if is_routed {
@@ -363,19 +358,6 @@ impl Worker {
         if let Some(connection) = self.connections.get_mut(slot) {
             let outcome = connection.decide_or_give_way(slot, &mut self.context);
             self.apply(slot, outcome);
-        }
-    }
-
-    /// Records the two addresses of a client for the trial of a reload.
-    #[cold]
-    fn record_sample(&self, index: usize, client: &TcpStream, sender: SocketAddr) {
-        let (listener, shared) = (&self.listeners[index], &self.context.shared);
-        if let Ok(frontend) = client.local_addr() {
-            shared.frontends.record(Transport::Tcp, frontend);
-        }
-        if listener.routes.is_none() {
-            let id = self.context.service_id(listener.service);
-            shared.clients.record(id, sender.ip());
         }
     }
 

@@ -20,6 +20,7 @@ use self::inbox::{WorkerInbox, is_closed};
 use self::scan::Scan;
 use self::spin::{LoopStats, Spin};
 use self::timers::Timers;
+use crate::clients::arrivals::ArrivalCount;
 use crate::context::WorkerContext;
 use crate::context::admission::Admission;
 use crate::model::clock::now;
@@ -32,7 +33,7 @@ use crate::tcp::connection::Connection;
 use crate::tcp::relay::Outcome;
 use crate::tcp::table::ConnectionTable;
 use crate::udp::table::Sessions;
-use chinthe_model::{BackendId, ServiceId, Time};
+use chinthe_model::{BackendId, Time};
 
 pub(crate) struct Worker {
     poll: Poll,
@@ -493,7 +494,7 @@ impl Worker {
     }
 
     /// See [`Proxy::count_arrivals`](crate::Proxy::count_arrivals).
-    pub(crate) fn arrivals(&self) -> Vec<(ServiceId, IpAddr, u32)> {
+    pub(crate) fn arrivals(&self) -> Vec<ArrivalCount> {
         self.context.arrivals.counts(self.context.now)
     }
 

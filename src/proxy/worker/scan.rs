@@ -17,6 +17,8 @@ pub(crate) enum Task {
     List(Sender<OpenConnection>),
     /// Ends the connections that an operator's order concerns.
     FollowOrders,
+    /// Offers the client of each connection to the sample.
+    Sample,
     /// Nothing. The channel closes when the earlier scans have ended.
     Barrier(#[allow(dead_code, reason = "it is only dropped")] Sender<()>),
 }
@@ -75,6 +77,15 @@ impl Worker {
                     sessions.follow_orders(slot, &self.context);
                 }
                 !self.context.orders.is_empty()
+            }
+            Task::Sample => {
+                let session = self.sessions.as_ref().and_then(|all| all.get(slot));
+                let tcp = connection.filter(|one| one.is_admitted());
+                let tcp = tcp.and_then(|connection| connection.facts(context));
+                for client in [tcp, session.map(|session| session.client.facts())] {
+                    self.context.sample(&Ok(()), || client);
+                }
+                true
             }
             Task::Barrier(_) => true,
         }

@@ -20,15 +20,13 @@ impl Bystanders {
     pub(super) fn add_clients(&mut self, own: &Candidate, answers: Answers) {
         for (name, answer) in answers {
             let clients = answer.and_then(|answer| match answer {
-                Answer::Clients(clients) => Ok(clients),
+                Answer::Clients(clients, programs) => Ok((clients, programs)),
                 _ => Err(NoAnswer::Unreadable),
             });
             let mut forecast = Forecast::default();
             match clients {
-                Ok(clients) => (own.removals)
-                    .find_cutoffs(&own.config, &name, &clients)
-                    .for_each(|cutoff| forecast.add_cutoff(cutoff)),
-                Err(reason) if own.removals.closes_anything() => forecast.add_cutoff(Failure::new(
+                Ok((clients, programs)) => clients.judge(&programs, &own.config, &name, &mut forecast),
+                Err(reason) if own.change.removes_anything => forecast.add_cutoff(Failure::new(
                     format!("the file removes an address, a port or a server name, and the clients of that node are unknown: {reason}"),
                     "look for a typing error; otherwise reload when that node answers, and has the same version",
                 )),
@@ -50,6 +48,15 @@ impl Bystanders {
                 forecast.cutoff = forecast.cutoff.or(from_clients);
                 self.0.insert(name, forecast);
             }
+        }
+    }
+
+    /// A forecast that has only the services whose `deny` leaves clients on a bystander.
+    pub(super) fn remaining_clients(&self) -> Forecast {
+        let services = self.0.values().flat_map(|one| &one.deny_leaves_clients);
+        Forecast {
+            deny_leaves_clients: services.copied().collect(),
+            ..Forecast::default()
         }
     }
 

@@ -6,11 +6,11 @@
 //!     │
 //!   AskingForClients      `Clients` to the bystanders
 //!     │
-//!   AskingForForecasts    `Forecast` to the bystanders               ──> refused: an outage or a cutoff
-//!     │
-//!   Applying              `Apply` to the participants
-//!     │
-//!   this node applies its files, or starts its new daemon
+//!   AskingForForecasts    `Forecast` to the bystanders               ──> an outage or a cutoff
+//!     │                                                                    │
+//!   Applying              `Apply` to the participants                    Refusing: `Remember` to all
+//!     │                                                                    │
+//!   this node applies its files, or starts its new daemon                refused
 //! ```
 
 use std::time::Duration;
@@ -19,9 +19,9 @@ use super::bystanders::Bystanders;
 use super::host::{
     Ask, Candidate, ClusterView, Command, Depth, FileVerdict, Scope, Summary, TrialError,
 };
-use super::messages::{Answers, Question};
+use super::messages::{Answers, Question, Refusal};
 use super::participants::{self, NO_NODE_HAS_RELOADED, Participants};
-use crate::trial::{Forecast, Removals, judge_forecasts};
+use crate::trial::{Forecast, judge_forecasts};
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_model::TRIAL_TIME_LIMIT;
 
@@ -31,7 +31,8 @@ const CLIENTS_TIMEOUT: Duration = Duration::from_secs(5);
 const FORECAST_TIMEOUT: Duration = TRIAL_TIME_LIMIT.saturating_add(Duration::from_secs(2));
 /// Longer than a new daemon may take to become ready.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(8);
-/// The most characters of an error that fit into the message to a new daemon.
+const REMEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most characters of an error in a message to a new daemon, or to another node.
 const MAX_VERDICT_LENGTH: usize = 1000;
 
 /// The part of a command that stays the same from its start to its end.
@@ -55,6 +56,7 @@ pub(super) enum State {
         digest: String,
         summary: Summary,
     },
+    Refusing(ErrorReport),
 }
 
 /// What the verdict on the files rests on.
@@ -65,7 +67,7 @@ pub(super) struct Evidence {
     bystanders: Bystanders,
 }
 
-/// What follows an event. The last four end the command.
+/// What follows an event. `Apply`, `Upgrade` and `Refuse` end the command.
 #[derive(Debug)]
 pub(super) enum Step {
     Wait(State),
@@ -73,9 +75,8 @@ pub(super) enum Step {
     Apply(Summary),
     Upgrade(FileVerdict, Vec<Failure>),
     Refuse(ErrorReport),
-    /// The forecasts of the cluster refuse the configuration with this digest. A trial on one node
-    /// can't show that again.
-    RefuseAndRemember(String, ErrorReport),
+    /// The forecasts refuse a configuration. The step follows when this node has noted that.
+    Remember(Refusal, Box<Step>),
 }
 
 impl Coordinator {
@@ -126,6 +127,10 @@ impl Coordinator {
                 participants::record_applied(&mut summary, &digest, answers);
                 Step::Apply(summary)
             }
+            State::Refusing(error) if self.is_for_cluster() => {
+                Step::Refuse(error.with_hint(NO_NODE_HAS_RELOADED))
+            }
+            State::Refusing(error) => self.refuse(FileVerdict::Refused, error),
         }
     }
 
@@ -182,10 +187,12 @@ impl Coordinator {
     }
 
     fn ask_for_clients(&self, evidence: Evidence) -> Step {
-        let removals = &evidence.own.removals;
-        let question = Question::Clients(removals.for_question());
+        let change = evidence.own.change;
+        let question = Question::Clients {
+            of_programs: change.removes_address,
+        };
         let mut nodes = self.bystanders_to_ask(&evidence);
-        if *removals == Removals::default() {
+        if !change.is_any {
             nodes.clear();
         }
         let state = State::AskingForClients(evidence);
@@ -203,15 +210,18 @@ impl Coordinator {
         self.ask(state, Question::Forecast, nodes, FORECAST_TIMEOUT)
     }
 
-    /// The bystanders can only add reasons to refuse. So they are not asked if the result is certain.
+    /// The bystanders are not asked if the result is certain. They can only add reasons to refuse, unless
+    /// they have clients that a `deny` leaves.
     fn bystanders_to_ask(&self, evidence: &Evidence) -> Vec<String> {
         // A node that becomes a witness gives its services up, and the others keep them.
         if self.command.force || evidence.own.config.cluster.is_witness(&self.view.node) {
             return Vec::new();
         }
+        let is_refused = evidence.own.checked.forecast.denials.is_empty()
+            && judge_forecasts(&self.reloading(evidence), false).is_err();
         match &self.command.scope {
             Scope::Cluster { without, .. } => self.running_nodes(|name| without.contains(name)),
-            _ if judge_forecasts(&self.reloading(evidence), false).is_err() => Vec::new(),
+            _ if is_refused => Vec::new(),
             _ => self.running_nodes(|_| true),
         }
     }
@@ -226,11 +236,13 @@ impl Coordinator {
 
     /// Returns the warnings, or the reasons to refuse the files.
     fn verdict(&self, evidence: &Evidence) -> Result<Vec<Failure>, ErrorReport> {
-        let reloading = self.reloading(evidence);
+        let remaining = evidence.bystanders.remaining_clients();
+        let mut reloading = self.reloading(evidence);
         let bystanders = evidence.bystanders.forecasts();
         let all: Vec<_> = reloading.iter().copied().chain(bystanders).collect();
         judge_forecasts(&all, self.command.force)?;
         // A bystander that could serve is no replacement: it may be reloading the same file.
+        reloading.push(("", &remaining));
         judge_forecasts(&reloading, self.command.force)
     }
 
@@ -266,10 +278,17 @@ impl Coordinator {
                 let nodes = participants.into_keys().collect();
                 self.ask(state, Question::Apply { id, by }, nodes, APPLY_TIMEOUT)
             }
-            (Scope::Cluster { .. }, Err(error)) => {
-                Step::RefuseAndRemember(own.checked.digest, error.with_hint(NO_NODE_HAS_RELOADED))
+            // A tool may have copied the file to all nodes, whichever of them were to reload.
+            (_, Err(error)) => {
+                let refusal = Refusal {
+                    digest: own.checked.digest,
+                    error: excerpt(error.first_message()),
+                };
+                let question = Question::Remember(refusal.clone());
+                let nodes = self.running_nodes(|_| true);
+                let next = self.ask(State::Refusing(error), question, nodes, REMEMBER_TIMEOUT);
+                Step::Remember(refusal, Box::new(next))
             }
-            (_, Err(error)) => self.refuse(FileVerdict::Refused, error),
         }
     }
 
@@ -288,8 +307,7 @@ impl Coordinator {
             ),
             "`chinthe reload` shows all reasons, and applies the file once it is corrected",
         );
-        let excerpt = reason.chars().take(MAX_VERDICT_LENGTH).collect();
-        Step::Upgrade(verdict(excerpt), vec![warning])
+        Step::Upgrade(verdict(excerpt(reason)), vec![warning])
     }
 
     /// Enters `state` with a question to `nodes`, or passes through it if there are none.
@@ -322,4 +340,8 @@ impl Coordinator {
     fn is_upgrade(&self) -> bool {
         matches!(self.command.scope, Scope::Upgrade { .. })
     }
+}
+
+fn excerpt(error: &str) -> String {
+    error.chars().take(MAX_VERDICT_LENGTH).collect()
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::messages::{Answer, Checked, Question, ReloadId};
-use crate::trial::{ExpectedNode, Removals};
+use super::messages::{Answer, Checked, Question, Refusal, ReloadId};
+use crate::trial::{ExpectedNode, RoutingChange};
 use chinthe_config::{Config, ErrorReport, Failure};
 
 /// An operator's order to switch to the files on disk.
@@ -75,8 +75,15 @@ pub enum Output<F, A> {
     Ask(Ask),
     /// Send this answer.
     Answer(A, Answer),
-    /// Answer with [`Removals::find_clients`], without waiting for other work.
-    FindClients(A, Removals),
+    /// Answer with this node's clients, without waiting for other work.
+    FindClients {
+        /// The coordinator's question.
+        asker: A,
+        /// Whether the answer needs the kernel's connections.
+        of_programs: bool,
+    },
+    /// Store this refusal, so that no start applies its configuration.
+    StoreRefusal(Refusal),
     /// Apply these files for another node's command. Answer with the digest or the error.
     Apply {
         /// The files as they were read for their trial.
@@ -129,8 +136,8 @@ pub struct Candidate {
     pub is_changed: bool,
     /// The digest of the running configuration.
     pub running_digest: String,
-    /// What the files take away from this node.
-    pub removals: Removals,
+    /// What the files change for clients.
+    pub change: RoutingChange,
     /// The part that other nodes get.
     pub checked: Checked,
 }

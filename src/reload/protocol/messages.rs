@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::trial::{Clients, Forecast, Removals};
+use crate::trial::{Clients, Forecast, KernelConnections};
 
 /// A random number that ties the two steps of a cluster's reload together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,10 +28,24 @@ pub enum Question {
         /// The operator, for the node's event.
         by: String,
     },
-    /// To a bystander: which clients do you have of these? It answers [`Answer::Clients`].
-    Clients(Removals),
+    /// To a bystander: which clients do you have? It answers [`Answer::Clients`].
+    Clients {
+        /// Also list those of your other programs.
+        of_programs: bool,
+    },
     /// To a bystander: try your files, which may be a copy of mine. It answers [`Answer::Checked`].
     Forecast,
+    /// To each running node: don't start with this configuration. It answers [`Answer::Running`].
+    Remember(Refusal),
+}
+
+/// A configuration for which a command has demanded `--force`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    /// The digest of the configuration.
+    pub digest: String,
+    /// The first error.
+    pub error: String,
 }
 
 /// A node's reply to a [`Question`].
@@ -41,8 +55,8 @@ pub enum Answer {
     Checked(Checked),
     /// The node runs the configuration with this digest.
     Running(String),
-    /// The clients that the node has had of the removals.
-    Clients(Clients),
+    /// The clients of the node's services, and those of all programs.
+    Clients(Clients, KernelConnections),
     /// The first error.
     Refused(String),
 }

@@ -25,6 +25,7 @@
 //!    node has reported its clients.
 //! 4. Commands on several nodes at once never take a node back to files that it has read earlier.
 //! 5. Each command ends, and a node keeps nothing of it for long, whichever messages are lost.
+//! 6. If a command demands `--force`, its node and each node that answers have stored that refusal.
 //!
 //! `tests/sim/reloads.rs` checks them.
 
@@ -43,14 +44,14 @@ use std::collections::VecDeque;
 use self::coordinator::{Coordinator, State, Step};
 use self::kept_files::{KeptFiles, Owner};
 use self::refusal_watch::RefusalWatch;
-use chinthe_config::MAX_NODES;
+use chinthe_config::{Failure, MAX_NODES};
 use chinthe_model::Time;
 
 pub use self::host::{
     Ask, Candidate, ClusterView, Command, Conclusion, Depth, FileVerdict, Output, Scope, Summary,
     TrialError,
 };
-pub use self::messages::{Answer, Answers, Checked, NoAnswer, Question, ReloadId};
+pub use self::messages::{Answer, Answers, Checked, NoAnswer, Question, Refusal, ReloadId};
 
 /// A node refuses a question for a further trial while this many wait.
 const MAX_WAITING_TRIALS: usize = 2 * MAX_NODES;
@@ -73,6 +74,8 @@ pub struct Reloader<F, A> {
     trials: VecDeque<(Depth, Purpose<A>)>,
     kept: KeptFiles<F>,
     watch: RefusalWatch,
+    /// See [`handle_refusal_before_start`](Self::handle_refusal_before_start).
+    refused_before_start: Option<Refusal>,
     outputs: VecDeque<Output<F, A>>,
 }
 
@@ -92,6 +95,7 @@ impl<F: Clone, A> Default for Reloader<F, A> {
             trials: VecDeque::new(),
             kept: KeptFiles::new(),
             watch: RefusalWatch::default(),
+            refused_before_start: None,
             outputs: VecDeque::new(),
         }
     }
@@ -129,9 +133,17 @@ impl<F: Clone, A> Reloader<F, A> {
             Question::Forecast => {
                 return self.request_trial(Depth::Forecast, Purpose::Forecast(asker));
             }
-            Question::Clients(removals) => Output::FindClients(asker, removals),
+            Question::Clients { of_programs } => Output::FindClients { asker, of_programs },
+            Question::Remember(refusal) => {
+                self.watch
+                    .remember(Some(refusal.digest.clone()), &refusal.error);
+                self.watch.start(Time::ZERO);
+                self.outputs.push_back(Output::StoreRefusal(refusal));
+                Output::Answer(asker, Answer::Running(running.to_owned()))
+            }
             Question::Apply { id, by } => match self.kept.take_to_apply(&owner(id)) {
                 Some(files) => {
+                    self.refused_before_start = None;
                     let by = format!("{by} on {from}");
                     Output::Apply { files, by, asker }
                 }
@@ -144,10 +156,23 @@ impl<F: Clone, A> Reloader<F, A> {
     }
 
     /// Takes the result of the oldest [`Output::Try`] that has none yet.
-    pub fn handle_trial(&mut self, result: Result<(F, Candidate), TrialError>, now: Time) {
+    pub fn handle_trial(&mut self, mut result: Result<(F, Candidate), TrialError>, now: Time) {
         let Some((depth, purpose)) = self.trials.pop_front() else {
             return;
         };
+        if let (Ok((_, candidate)), Some(refusal)) = (&mut result, &self.refused_before_start)
+            && candidate.checked.digest == refusal.digest
+        {
+            let message = format!(
+                "the file was refused before the last start: {}",
+                refusal.error
+            );
+            let cutoff = &mut candidate.checked.forecast.cutoff;
+            cutoff.get_or_insert(Failure::new(
+                message,
+                "correct the file, or restore the earlier one",
+            ));
+        }
         if matches!(depth, Depth::Start | Depth::StartAndForecast) {
             self.replace_remembered_refusal(result.as_ref().err());
         }
@@ -192,6 +217,12 @@ impl<F: Clone, A> Reloader<F, A> {
     pub fn handle_refusal_by_apply(&mut self, error: &str, now: Time) {
         self.watch.remember(None, error);
         self.watch.start(now);
+    }
+
+    /// Takes the refusal because of which this node has not started with the files on disk. The start has
+    /// lost the clients that were its reason, so it stands until the node applies any files.
+    pub fn handle_refusal_before_start(&mut self, refusal: Refusal) {
+        self.refused_before_start = Some(refusal);
     }
 
     /// Does what is due at `now`. It may be called at any time.
@@ -264,15 +295,21 @@ impl<F: Clone, A> Reloader<F, A> {
                 return;
             }
             Step::Apply(summary) => {
+                self.refused_before_start = None;
                 let files = self.kept.take_to_apply(&Owner::Command);
                 Conclusion::Apply(files.expect("a passed trial keeps its files"), summary)
             }
             Step::Upgrade(verdict, warnings) => Conclusion::Upgrade(verdict, warnings),
             Step::Refuse(error) => Conclusion::Refuse(error),
-            Step::RefuseAndRemember(digest, error) => {
-                self.watch.remember(Some(digest), error.first_message());
-                self.watch.start(now);
-                Conclusion::Refuse(error)
+            Step::Remember(refusal, next) => {
+                // The status shows the error of any other command as a refused reload.
+                if coordinator.is_for_cluster() {
+                    self.watch
+                        .remember(Some(refusal.digest.clone()), &refusal.error);
+                    self.watch.start(now);
+                }
+                self.outputs.push_back(Output::StoreRefusal(refusal));
+                return self.take_step(coordinator, *next, now);
             }
         };
         self.kept.remove(&Owner::Command);

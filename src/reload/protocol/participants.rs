@@ -69,7 +69,7 @@ fn judge_check(
             Err(Objection::OtherFile)
         }
         Some(Ok(Answer::Checked(theirs))) => Ok(theirs),
-        Some(Ok(Answer::Running(_) | Answer::Clients(_))) => {
+        Some(Ok(Answer::Running(_) | Answer::Clients(..))) => {
             Err(Objection::NoAnswer(NoAnswer::Unreadable))
         }
     }
@@ -171,7 +171,7 @@ pub(super) fn record_applied(summary: &mut Summary, digest: &str, answers: Answe
             }
             Ok(Answer::Running(_)) => "its configuration file has changed after the check".into(),
             Ok(Answer::Refused(error)) => error,
-            Ok(Answer::Checked(_) | Answer::Clients(_)) => NoAnswer::Unreadable.to_string(),
+            Ok(Answer::Checked(_) | Answer::Clients(..)) => NoAnswer::Unreadable.to_string(),
             Err(reason) => reason.to_string(),
         };
         summary.errors.push(error_of_node(&name, &error));

@@ -1,5 +1,5 @@
-//! The watch over files that a reload of the cluster has refused. They stay on the disk, where the
-//! next start would use them. So the status shows their error until they are corrected.
+//! The watch over files that a command on another node, or for the cluster, has refused. They stay on the
+//! disk, so the status shows their error until they are corrected.
 //!
 //! ```text
 //!   Off ── a refusal ──> Due ── its time ──> Trying ── the files are good ──> Off
@@ -13,11 +13,14 @@ use chinthe_model::Time;
 
 /// How often refused files are tried again.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// Other nodes also report the refusals of files that this node doesn't have.
+const MAX_REMEMBERED: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct RefusalWatch {
     state: State,
-    remembered: Option<Refusal>,
+    /// The latest one first.
+    remembered: Vec<Refusal>,
 }
 
 #[derive(Debug, Default)]
@@ -46,11 +49,12 @@ impl RefusalWatch {
 
     pub(super) fn remember(&mut self, digest: Option<String>, error: &str) {
         let error = error.to_owned();
-        self.remembered = Some(Refusal { digest, error });
+        self.remembered.insert(0, Refusal { digest, error });
+        self.remembered.truncate(MAX_REMEMBERED);
     }
 
     pub(super) fn forget(&mut self) {
-        self.remembered = None;
+        self.remembered.clear();
     }
 
     pub(super) fn due_at(&self) -> Option<Time> {
@@ -78,7 +82,7 @@ impl RefusalWatch {
         let error = match result {
             Ok(candidate) => self.remembered_error_of(&candidate),
             Err(error) => {
-                self.remembered.take_if(|refusal| refusal.digest.is_none());
+                self.remembered.retain(|refusal| refusal.digest.is_some());
                 Some(error.into_report().first_message().to_owned())
             }
         };
@@ -95,9 +99,12 @@ impl RefusalWatch {
 
     fn remembered_error_of(&mut self, candidate: &Candidate) -> Option<String> {
         let on_disk = &candidate.checked.digest;
-        let refusal = self.remembered.as_mut()?;
-        let refused = refusal.digest.get_or_insert_with(|| on_disk.clone());
+        for refusal in &mut self.remembered {
+            refusal.digest.get_or_insert_with(|| on_disk.clone());
+        }
+        let mut all = self.remembered.iter();
+        let refusal = all.find(|refusal| refusal.digest.as_ref() == Some(on_disk))?;
         // With `--force`, the refused configuration can be the running one by now.
-        (refused == on_disk && *on_disk != candidate.running_digest).then(|| refusal.error.clone())
+        (*on_disk != candidate.running_digest).then(|| refusal.error.clone())
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::trial::{Baseline, Clients, ExpectedNode, Trial};
+use crate::trial::{Clients, ExpectedNode, KernelConnections, RoutingChange};
 use chinthe_config::{Config, ErrorReport, Failure};
 
 /// The handle of files is their digest.
@@ -21,12 +21,8 @@ fn parse(text: &str) -> Config {
 /// The result of a trial of the running file, in which `from` has become `to`.
 fn tried(from: &str, to: &str) -> (String, Candidate) {
     let (running, config) = (parse(RUNNING), parse(&RUNNING.replace(from, to)));
-    let trial = Trial {
-        config: &config,
-        running: Some(&running),
-    };
     let candidate = Candidate {
-        removals: trial.removals(&Baseline::serving(&running)),
+        change: RoutingChange::between(&running, &config),
         is_changed: config != running,
         config: config.into(),
         running_digest: "running".into(),
@@ -114,7 +110,10 @@ fn a_removal_needs_force_while_a_running_node_does_not_answer() {
                 assert_eq!(refusal(true, false, Err(reason)), None);
                 assert_eq!(refusal(false, true, Err(reason)), None);
             }
-            let no_clients = Ok(Answer::Clients(Clients::default()));
+            let no_clients = Ok(Answer::Clients(
+                Clients::default(),
+                KernelConnections::default(),
+            ));
             assert_eq!(refusal(false, false, no_clients), None);
         }
     }
@@ -200,4 +199,28 @@ fn a_participant_applies_its_files_once_and_only_within_a_minute() {
             matches!(last, Some(Output::Answer((), Answer::Running(digest))) if digest == "running")
         );
     }
+}
+
+#[test]
+fn a_file_that_was_refused_before_the_start_needs_force_also_without_clients() {
+    let mut machine = Machine::default();
+    machine.handle_refusal_before_start(Refusal {
+        digest: ":444".into(),
+        error: "it has clients".into(),
+    });
+    let mut reload = |force| {
+        let (by, scope) = ("root".to_owned(), Scope::Node);
+        machine.start(Command { by, force, scope }, ClusterView::default(), NOW);
+        machine.handle_trial(Ok(tried(":443", ":444")), NOW);
+        match outputs(&mut machine).pop() {
+            Some(Output::Conclude(conclusion)) => refusal_of(conclusion),
+            other => panic!("{other:?}"),
+        }
+    };
+    let error = reload(false).unwrap();
+    assert!(
+        error.contains("before the last start: it has clients"),
+        "{error}"
+    );
+    assert_eq!([reload(true), reload(false)], [None, None]);
 }

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use super::clients::Clients;
 use super::ports::{Ports, has_listener_for};
 use super::voters::RunningVoters;
 use chinthe_config::{self as config, Backend, Config, Failure, Transport};
@@ -28,8 +29,9 @@ pub struct Baseline {
     pub running: RunningNodeFacts,
     /// The configured ports that the node could not open after a crash.
     pub missing_ports: Ports,
-    /// The addresses and ports at which the node's services had a client in the last five minutes.
-    pub used_ports: Ports,
+    /// The node's sample of its clients. Only operators get it.
+    #[serde(default)]
+    pub clients: Clients,
     /// The running services.
     pub services: Vec<RunningService>,
     /// The backends of all services.
@@ -68,13 +70,11 @@ pub struct RunningService {
     /// The TLS server names that select the service.
     #[serde(default)]
     pub server_names: Vec<String>,
-    /// Whether an operator has blocked a client in this service alone.
+    /// Whether the proxy blocks a client in this service alone.
     #[serde(default)]
     pub has_own_block: bool,
     /// Whether the service has a usable backend on this node.
     pub is_served: bool,
-    /// Some of the clients that the service has admitted in the last five minutes.
-    pub clients: Vec<IpAddr>,
 }
 
 /// A backend of the running node.
@@ -202,7 +202,6 @@ impl Baseline {
             server_names: service.server_names.clone(),
             has_own_block: false,
             is_served: true,
-            clients: Vec::new(),
         });
         let vips = config.vips.iter().map(|vip| RunningVip {
             id: vip.id,
@@ -218,7 +217,7 @@ impl Baseline {
             expected: BTreeMap::new(),
             running: RunningNodeFacts::default(),
             missing_ports: Ports::new(),
-            used_ports: Ports::new(),
+            clients: Clients::default(),
             services: services.collect(),
             backends: Vec::new(),
             overridden: Vec::new(),

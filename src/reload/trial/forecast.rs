@@ -1,8 +1,11 @@
 //! The result of a trial on one node.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
 use chinthe_config::{Config, Failure, Service, Vip};
+use chinthe_model::ServiceId;
 
 /// What a new configuration file would do on one node. [`judge_forecasts`](crate::judge_forecasts)
 /// turns the forecasts of all nodes into a verdict.
@@ -19,6 +22,13 @@ pub struct Forecast {
     /// override, or admits sources that the firewall keeps out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cutoff: Option<Failure>,
+    /// The services whose `deny` refuses a client that the node serves. Each is a cutoff, unless a node
+    /// has it in `deny_leaves_clients`.
+    #[serde(default)]
+    pub denials: BTreeMap<ServiceId, Failure>,
+    /// The services with a `deny` that still serve a client of the node.
+    #[serde(default)]
+    pub deny_leaves_clients: BTreeSet<ServiceId>,
 }
 
 /// An error if its subject would have an outage, and otherwise a warning.

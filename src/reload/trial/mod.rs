@@ -11,20 +11,21 @@
 //!
 //! * An *outage*: no node would serve a service or a VIP that is served now. Another node may take
 //!   over, so only all forecasts together show an outage. `prediction` and `firewall` find a node's part.
-//! * A *cutoff*: the file itself shuts present clients out, or ends an operator's override. One node
-//!   that has a cutoff is enough. `cutoff`, `server_names` and `renaming` find them.
+//! * A *cutoff*: the file itself harms present clients, or ends an operator's override. One node
+//!   that has a cutoff is enough. `clients` passes the node's `sample` through the file's `routing`, and
+//!   `renaming` finds the lost overrides.
 //!
 //! `--force` accepts both. It doesn't accept an unsafe change of the voters, which `voters` refuses.
 
 mod baseline;
-mod client_history;
-mod cutoff;
+mod clients;
 mod firewall;
 mod forecast;
 mod ports;
 mod prediction;
 mod renaming;
-mod server_names;
+mod routing;
+mod sample;
 mod verdict;
 mod voters;
 
@@ -41,12 +42,12 @@ use chinthe_model::{ProbeMethod, TrialResults};
 pub use self::baseline::{
     Baseline, ExpectedNode, RunningBackend, RunningNodeFacts, RunningService, RunningVip,
 };
-pub use self::client_history::{ClientHistory, IN_USE_FOR};
-pub use self::cutoff::{Clients, KernelConnections, Removals};
+pub use self::clients::{Clients, KernelConnections, LastLosses, RoutingChange};
 pub use self::firewall::FirewallEffects;
 pub use self::forecast::{Finding, Forecast};
 pub use self::ports::{Ports, listen_addresses_overlap};
 pub use self::prediction::{ForeignAddressOwner, UsedAddresses};
+pub use self::sample::{ClientSample, IN_USE_FOR};
 pub use self::verdict::judge_forecasts;
 pub use self::voters::RunningVoters;
 
@@ -73,7 +74,7 @@ pub struct Measurements {
     pub used_addresses: UsedAddresses,
     /// The host's network interfaces.
     pub interfaces: Vec<Interface>,
-    /// The host's connections, if [`Removals::needs_kernel_connections`].
+    /// The host's connections, if [`Trial::removes_address`].
     pub connections: KernelConnections,
 }
 
@@ -137,9 +138,12 @@ impl Trial<'_> {
         self.running.map(forwarded).unwrap_or_default() != forwarded(self.config)
     }
 
-    /// What the file takes away from the running node.
-    pub fn removals(self, baseline: &Baseline) -> Removals {
-        Removals::new(self.config, self.running, baseline)
+    /// Whether the file takes a VIP's address from the running node. Only then does the forecast need the
+    /// kernel's connections, whose reading takes long on a busy node.
+    pub fn removes_address(self, baseline: &Baseline) -> bool {
+        let kept = BTreeSet::from_iter(self.config.vip_addresses());
+        let mut running = baseline.vips.iter().flat_map(|vip| &vip.addresses);
+        running.any(|ip| !kept.contains(ip))
     }
 
     /// Predicts what the file would change on the running node.
@@ -151,11 +155,14 @@ impl Trial<'_> {
             &measured.used_addresses,
             &measured.interfaces,
         );
-        let removals = self.removals(baseline);
-        let clients = removals.find_clients(baseline, &measured.connections);
-        removals
-            .find_cutoffs(self.config, &baseline.node, &clients)
-            .chain(renaming::find_lost_override(self.config, baseline))
+        (baseline.clients).judge(
+            &measured.connections,
+            self.config,
+            &baseline.node,
+            &mut forecast,
+        );
+        renaming::find_lost_override(self.config, baseline)
+            .into_iter()
             .chain(renaming::find_lost_block(self.config, baseline))
             .for_each(|failure| forecast.add_cutoff(failure));
         forecast

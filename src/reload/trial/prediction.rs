@@ -7,11 +7,10 @@ use std::net::{IpAddr, SocketAddr};
 use super::baseline::{Baseline, RunningBackend, RunningService};
 use super::forecast::{Finding, Forecast, Outlook, sorted_services_and_vips};
 use super::ports::listen_addresses_overlap;
-use super::server_names::lost_names_warning;
 use chinthe_config::interfaces::Interface;
 use chinthe_config::{
     Announce, Backend, Check, CheckKind, Config, Failure, Service, Track, Transport, Vip,
-    duration_text, list,
+    duration_text, is_name_covered, list,
 };
 use chinthe_model::{
     BackendId, CheckFailure, CheckResult, CommandFailure, Mac, PriorityContribution, ServiceId,
@@ -602,6 +601,29 @@ fn find_address_conflict(vip: &Vip, used: &UsedAddresses, has_replied: bool) -> 
         ),
         "choose an address that is free; to take it over from keepalived, set `vrrp`",
     ))
+}
+
+/// The warning for the server names of `old` that the file gives to no service, also without clients.
+fn lost_names_warning(old: &RunningService, config: &Config) -> Option<Failure> {
+    let successors = || {
+        let services = config.services.iter();
+        services.filter(|new| old.listen.iter().any(|at| listens_at(new, *at)))
+    };
+    let is_kept = |name: &str| {
+        successors().any(|new| {
+            let mut entries = new.server_names.iter();
+            new.id == old.id && new.server_names.is_empty()
+                || entries.any(|entry| is_name_covered(name, entry))
+        })
+    };
+    let lost = old.server_names.iter().filter(|name| !is_kept(name));
+    let lost: Vec<_> = lost.map(|name| format!("`{name}`")).collect();
+    (!lost.is_empty()).then(|| {
+        Failure::new(
+            format!("with the new file, no service has {}", list("", lost, ", ")),
+            "check `server_names` and `enabled` for a typing error",
+        )
+    })
 }
 
 fn listens_at(service: &Service, address: SocketAddr) -> bool {

@@ -4,32 +4,32 @@
 use std::collections::BTreeSet;
 
 use super::baseline::Baseline;
-use chinthe_config::{Config, Failure};
+use chinthe_config::{Config, Failure, Forward};
 
-/// The error for the first service that has a block of its own, and whose port another name takes.
+/// The error for the first service that has a block of its own, which wouldn't apply any more: another
+/// name takes its port, or the kernel forwards its clients.
 pub(super) fn find_lost_block(config: &Config, baseline: &Baseline) -> Option<Failure> {
-    let is_kept = |id| config.services.iter().any(|service| service.id == id);
-    let mut removed =
-        (baseline.services.iter()).filter(|old| old.has_own_block && !is_kept(old.id));
-    let renamed = removed.find_map(|old| {
-        config.services.iter().find(|new| {
+    let mut with_blocks = baseline.services.iter().filter(|old| old.has_own_block);
+    with_blocks.find_map(|old| {
+        if let Some(kept) = config.services.iter().find(|new| new.id == old.id) {
+            return (kept.forward == Forward::Kernel).then(|| {
+                Failure::new(
+                    format!("`{}` has blocked clients now, and loses these blocks with `forward = \"kernel\"`", kept.name),
+                    "keep the proxy until the blocks have ended, or drop these clients in the firewall",
+                )
+            });
+        }
+        let renamed = config.services.iter().find(|new| {
             baseline.services.iter().all(|running| running.id != new.id)
                 && new.transport == old.transport
-                && new
-                    .listen
-                    .iter()
-                    .any(|address| old.listen.contains(address))
-        })
-    })?;
-    let name = &renamed.name;
-    Some(Failure::new(
-        format!(
-            "a service has blocked clients now, and loses these blocks under its new name `{name}`"
-        ),
-        format!(
-            "keep the old name until the blocks have ended, or set them again for `{name}` after the change"
-        ),
-    ))
+                && new.listen.iter().any(|address| old.listen.contains(address))
+        })?;
+        let name = &renamed.name;
+        Some(Failure::new(
+            format!("a service has blocked clients now, and loses these blocks under its new name `{name}`"),
+            format!("keep the old name until the blocks have ended, or set them again for `{name}` after the change"),
+        ))
+    })
 }
 
 /// The error for the first server that has an override now, and none under its new name.

@@ -25,7 +25,19 @@ pub fn judge_forecasts(
         Outlook::is_outage(&outlooks)
     };
     let outages: BTreeSet<usize> = (0..subjects.unwrap_or(0)).filter(is_outage).collect();
-    let cutoffs = merge_findings(forecasts, |forecast| forecast.cutoff.iter().collect());
+    let has_clients_left = |service| {
+        let mut all = forecasts.iter();
+        all.any(|(_, forecast)| forecast.deny_leaves_clients.contains(&service))
+    };
+    let cutoffs = merge_findings(forecasts, |forecast| {
+        let denials = forecast.denials.iter();
+        let denials = denials.filter(|(service, _)| !has_clients_left(**service));
+        (forecast
+            .cutoff
+            .iter()
+            .chain(denials.map(|(_, failure)| failure)))
+        .collect()
+    });
     if force || outages.is_empty() && cutoffs.is_empty() {
         let others = merge_findings(forecasts, |forecast| {
             let findings = forecast.findings.iter();

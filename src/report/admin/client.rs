@@ -347,11 +347,16 @@ pub fn reload(target: &AdminServer, scope: &ReloadScope) -> Result<Reloaded, Cli
 }
 
 /// Reports to a node that `apply` has refused the file on its disk. Blocks for up to 5 s.
-pub fn report_refusal(target: &AdminServer, error: &str) -> Result<(), ClientError> {
+pub fn report_refusal(
+    target: &AdminServer,
+    error: &str,
+    needs_force: bool,
+) -> Result<(), ClientError> {
     /// The request has to fit into the server's limit for headers.
     const MAX_CHARACTERS: usize = 400;
     let error: String = error.chars().take(MAX_CHARACTERS).collect();
-    let path = format!("/api/v1/refusal?error={}", encode(&error));
+    let flag = if needs_force { "&needs_force" } else { "" };
+    let path = format!("/api/v1/refusal?error={}{flag}", encode(&error));
     request_change(REQUEST_TIMEOUT, target, &path)
 }
 

@@ -66,10 +66,10 @@ pub trait Daemon {
     /// Reads the configuration file again, on the nodes of `scope`.
     fn reload(&self, operator: String, scope: ReloadScope) -> oneshot::Receiver<ReloadResult>;
     /// Records that `apply` has refused the file on this node's disk, with this error. The status
-    /// reports that until the file changes.
-    fn record_refusal(&self, _error: String) {}
+    /// reports that until the file changes. If it needs `--force`, no start applies it.
+    fn record_refusal(&self, _error: String, _needs_force: bool) {}
     /// The state with which `doctor` and `apply` compare a file. Its format can change with each version.
-    fn baseline(&self) -> oneshot::Receiver<String> {
+    fn baseline(&self, _with_clients: bool) -> oneshot::Receiver<String> {
         oneshot::channel().1
     }
     /// Replaces the daemon by the installed binary. With `if_new`, it only reloads if that binary

@@ -173,8 +173,8 @@ pub(super) async fn reload(
     }
 }
 
-pub(super) async fn baseline(daemon: &dyn Daemon) -> Reply {
-    match result_within(REPLY_TIMEOUT, daemon.baseline()).await {
+pub(super) async fn baseline(daemon: &dyn Daemon, with_clients: bool) -> Reply {
+    match result_within(REPLY_TIMEOUT, daemon.baseline(with_clients)).await {
         Some(baseline) => reply(StatusCode::OK, JSON, baseline),
         None => unavailable("the node did not answer in time"),
     }

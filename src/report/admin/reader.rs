@@ -17,7 +17,7 @@ use chinthe_core::{CheckFailure, CommandFailure};
 /// Events and reasons arrive from other nodes as text, so the output is removed from the text.
 const OUTPUT: &str = ", output: ";
 
-/// In the error of a refused reload, a client's address follows these words.
+/// In the error of a reload that a node of 0.8.0 has refused, a client's address follows these words.
 const CLIENTS: &str = "none of its latest clients";
 
 /// The kind of client that reads.
@@ -94,7 +94,7 @@ fn remove_from_problem(problem: &mut ProblemText, asked: &str) {
         } => {
             remove_from_failure(failure);
         }
-        Problem::NotifyFailed { reason: text, .. } | Problem::ReloadRefused { error: text } => {
+        Problem::NotifyFailed { reason: text, .. } | Problem::ReloadRefused { error: text, .. } => {
             remove_from_text(text);
         }
         _ => {}
@@ -172,9 +172,15 @@ mod tests {
         };
         let error =
             "`allow` of `myweb` admits none of its latest clients, such as 192.0.2.66".into();
-        status.problems = [full, Problem::ReloadRefused { error }]
-            .map(|one| one.describe("ha1"))
-            .into();
+        status.problems = [
+            full,
+            Problem::ReloadRefused {
+                error,
+                is_applied: false,
+            },
+        ]
+        .map(|one| one.describe("ha1"))
+        .into();
         let mut event = Record::message(
             "",
             [("source".into(), "192.0.2.66".into())]

@@ -162,7 +162,11 @@ async fn answer_path(
                     "only commands on the node itself can read this",
                 )
             }
-            _ => operator_api::baseline(&*context.daemon).await,
+            _ => {
+                let is_operator =
+                    authorize(&request, client.transport, context.token.as_ref()).is_ok();
+                operator_api::baseline(&*context.daemon, is_operator).await
+            }
         },
         (&Method::GET | &Method::HEAD, EVENTS) => read(path, &request, client, context),
         (&Method::GET | &Method::HEAD, _) => {
@@ -209,7 +213,7 @@ async fn change(
         REFUSAL => {
             let error = parameter(request.uri().query().unwrap_or_default(), "error");
             let error = error.unwrap_or_default().replace('\n', " ");
-            daemon.record_refusal(chinthe_config::printable(&error));
+            daemon.record_refusal(chinthe_config::printable(&error), has("needs_force"));
             closing(json(&()))
         }
         RELOAD => {

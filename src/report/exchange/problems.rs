@@ -18,7 +18,8 @@ const MAX_ERROR_LENGTH: usize = 200;
 pub(crate) fn problem_values(problems: &[Problem]) -> Vec<Pair> {
     let shared = problems.iter().filter(|problem| problem.kind().is_shared());
     let shortened = shared.cloned().map(|problem| match problem {
-        Problem::ReloadRefused { error } => Problem::ReloadRefused {
+        Problem::ReloadRefused { error, is_applied } => Problem::ReloadRefused {
+            is_applied,
             error: error.chars().take(MAX_ERROR_LENGTH).collect(),
         },
         other => other,
@@ -90,6 +91,7 @@ mod tests {
         };
         let long = Problem::ReloadRefused {
             error: "\"é\n".repeat(3000),
+            is_applied: false,
         };
         let seen_by_all = Problem::NodeStarting {};
         let values: Values = problem_values(&[fails.clone(), seen_by_all, long])

@@ -325,6 +325,7 @@ impl Reporter {
     pub fn report_reload(&mut self, outcome: &ReloadResult, secret_ids: Vec<u32>, by: &str) {
         self.metrics.reloaded(outcome.is_ok());
         self.incidents.file_error = None;
+        self.incidents.runs_refused_file = false;
         self.incidents.reload_error = outcome
             .as_ref()
             .err()

@@ -31,6 +31,8 @@ pub struct Client {
     pub service: String,
     /// The client's address, from the PROXY header if there was one.
     pub address: IpAddr,
+    /// Up to [`Client::MAX_NAMES`] of the TLS server names that it has asked for.
+    pub server_names: BTreeSet<String>,
     /// Its open connections and UDP sessions.
     pub open: u64,
     /// Those that it has begun in the last minute, without those refused because of its address.
@@ -55,6 +57,9 @@ pub struct LastRefusal {
 }
 
 impl Client {
+    /// A client can invent any number of server names.
+    pub const MAX_NAMES: usize = 3;
+
     /// Whether it has a connection, or has had one in the last minute.
     pub const fn is_present(&self) -> bool {
         self.open > 0 || self.new > 0
@@ -83,6 +88,10 @@ impl Client {
             .chain(other.last_refusal);
         self.last_refusal = refusals.min_by_key(|last| last.age_ms);
         self.nodes.extend(other.nodes);
+        self.server_names.extend(other.server_names);
+        while self.server_names.len() > Self::MAX_NAMES {
+            self.server_names.pop_last();
+        }
     }
 }
 
@@ -162,6 +171,7 @@ impl ClientList {
             "REFUSED",
             "LAST REFUSAL",
             "NODES",
+            "SERVER NAMES",
         ]);
         for client in &self.clients {
             table.row([
@@ -172,8 +182,10 @@ impl ClientList {
                 client.refused.to_string(),
                 client.refusal_text(),
                 client.nodes_text(),
+                super::phrases::list("", &client.server_names, ","),
             ]);
         }
+        table.remove_last_column_if_empty();
         let mut text = String::new();
         table.write(&mut text, width);
         text + &notes_text(self.notes())
@@ -195,6 +207,7 @@ mod tests {
         Client {
             service: service.into(),
             address: [192, 0, 2, host].into(),
+            server_names: BTreeSet::new(),
             open,
             new,
             refused: refused_ms.is_some().into(),

@@ -78,6 +78,8 @@ pub struct Connection {
     pub protocol: String,
     /// The client's address, from the PROXY header if there was one.
     pub client: SocketAddr,
+    /// The TLS server name that the client has asked for; `None` unless names choose the service.
+    pub server_name: Option<String>,
     /// The name of the backend; `None` while the client waits for one, or if a reload has removed
     /// it.
     pub backend: Option<String>,
@@ -114,8 +116,17 @@ impl ConnectionList {
     /// The list as a table that is `width` characters wide at most.
     pub fn render(&self, width: usize) -> String {
         let mut table = Table::new([
-            "SERVICE", "CLIENT", "NODE", "SEEN AS", "BACKEND", "ADDRESS", "AGE", "IDLE", "IN",
+            "SERVICE",
+            "CLIENT",
+            "NODE",
+            "SEEN AS",
+            "BACKEND",
+            "ADDRESS",
+            "AGE",
+            "IDLE",
+            "IN",
             "OUT",
+            "SERVER NAME",
         ]);
         let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
         let address = |address: Option<SocketAddr>| or_dash(address.map(|one| one.to_string()));
@@ -131,8 +142,10 @@ impl ConnectionList {
                 duration_text(connection.idle_ms / 1000),
                 bytes_text(connection.bytes_in),
                 bytes_text(connection.bytes_out),
+                connection.server_name.clone().unwrap_or_default(),
             ]);
         }
+        table.remove_last_column_if_empty();
         let mut text = String::new();
         table.write(&mut text, width);
         let notes = [
@@ -184,6 +197,7 @@ mod tests {
             service: Some("db".into()),
             protocol: "tcp".into(),
             client: ([192, 0, 2, 7], 50000).into(),
+            server_name: None,
             backend: Some("db1".into()),
             backend_address: Some(([192, 0, 2, 11], 5432).into()),
             seen_as: Some(([192, 0, 2, 21], 43732).into()),

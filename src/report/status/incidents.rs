@@ -73,6 +73,8 @@ pub struct Incidents {
     pub(super) replaced_at: Option<Time>,
     /// The error of the latest reload of the configuration. `None` if it succeeded.
     pub reload_error: Option<String>,
+    /// Whether `reload_error` is that of the running file, which a start has applied.
+    pub runs_refused_file: bool,
     /// Why this node's configuration files on disk are invalid, as found by the check step of a
     /// cluster-wide reload.
     pub file_error: Option<String>,

@@ -20,6 +20,16 @@ impl Table {
         self.rows.push(cells.map(|cell| printable(&cell)).to_vec());
     }
 
+    /// Removes the last column if it has only its title.
+    pub(super) fn remove_last_column_if_empty(&mut self) {
+        let mut cells = self.rows[1..].iter().filter_map(|row| row.last());
+        if cells.all(String::is_empty) {
+            for row in &mut self.rows {
+                row.pop();
+            }
+        }
+    }
+
     /// Whether the table has only its titles.
     pub(super) fn is_empty(&self) -> bool {
         self.rows.len() == 1

@@ -62,7 +62,9 @@ pub(crate) fn run() -> Result<(), ErrorReport> {
     while let Ok(request) = receive(&lines) {
         match request {
             Request::Try { name, running_text } => reply(&applier.try_file(&name, running_text)),
-            Request::Refuse(error) => reply(&applier.report_refusal(&error)),
+            Request::Refuse { error, needs_force } => {
+                reply(&applier.report_refusal(&error, needs_force));
+            }
             Request::Install => reply(&applier.install()),
             Request::Reload { without, force } => reply(&applier.reload(without, force)),
             Request::Verify => reply(&Ok(applier.runs_new_file())),
@@ -232,7 +234,11 @@ impl Applier {
             let difference = config::difference(previous, &config, &identity);
             tried.changes = Some(difference.into_list());
         }
-        if let Some((server, baseline)) = server.zip(baseline) {
+        if let Some((server, mut baseline)) = server.zip(baseline) {
+            if matches!(server.address, ServerAddress::Tcp(..)) {
+                // Only an operator gets the node's clients.
+                baseline = admin::fetch_baseline(&self.server_with_token()?)?;
+            }
             let trial = Trial {
                 config: &config,
                 running: previous.as_ref(),
@@ -249,10 +255,10 @@ impl Applier {
         Ok(tried)
     }
 
-    fn report_refusal(&self, error: &str) -> Result<(), ErrorReport> {
+    fn report_refusal(&self, error: &str, needs_force: bool) -> Result<(), ErrorReport> {
         if self.file.text == self.text && self.awaits_reload {
             let server = self.server_with_token()?;
-            admin::report_refusal(&server, error)?;
+            admin::report_refusal(&server, error, needs_force)?;
         }
         Ok(())
     }

@@ -22,6 +22,8 @@ pub(super) struct Change<'a> {
     pub(super) nodes: Vec<Node>,
     /// The warnings that the operator has seen.
     warnings: Vec<Failure>,
+    /// Whether the forecasts have refused the file.
+    needs_force: bool,
 }
 
 impl<'a> Change<'a> {
@@ -38,6 +40,7 @@ impl<'a> Change<'a> {
             text,
             config,
             nodes: Vec::new(),
+            needs_force: false,
             warnings: lints.iter().map(config::Lint::with_line).collect(),
         })
     }
@@ -62,11 +65,14 @@ impl<'a> Change<'a> {
     }
 
     /// Ends the appliers after an error before the installation. A node whose file has the refused text
-    /// already gets a problem in its status, because its next start would use that file.
+    /// already gets a problem in its status.
     pub(super) fn refuse(mut self, error: ErrorReport) -> ErrorReport {
         if !is_interrupted() {
             // The error matters more than a daemon that can't record it.
-            let _ = self.request_all::<()>(&Request::Refuse(error.first_message().to_owned()));
+            let _ = self.request_all::<()>(&Request::Refuse {
+                error: error.first_message().to_owned(),
+                needs_force: self.needs_force,
+            });
         }
         self.finish(false);
         error.with_hint(&self.unchanged_hint())
@@ -113,7 +119,9 @@ impl<'a> Change<'a> {
         let forecasts: Vec<_> = names()
             .zip(results.iter().map(|tried| &tried.forecast))
             .collect();
-        let mut warnings = judge_forecasts(&forecasts, self.options.force)?;
+        let verdict = judge_forecasts(&forecasts, self.options.force);
+        self.needs_force = verdict.is_err();
+        let mut warnings = verdict?;
         warnings.extend(self.judge_new_name(&results)?);
         if results.iter().any(|tried| !tried.findings.is_empty()) {
             warnings.push(Failure::new(

@@ -40,7 +40,7 @@ pub(super) enum Request {
     },
     /// The new text is refused with this error. If the node's file has that text already, the daemon
     /// has to report it.
-    Refuse(String),
+    Refuse { error: String, needs_force: bool },
     /// Put the new file in the place of the old one.
     Install,
     /// Reload the cluster. The reply is a `ReloadResult`; an error in its place means that the

@@ -112,7 +112,10 @@ fn report_invalid_file(
         login,
         &Opening::Change { path, text },
     ) {
-        let _ = node.request::<()>(&Request::Refuse(error.first_message().to_owned()));
+        let _ = node.request::<()>(&Request::Refuse {
+            error: error.first_message().to_owned(),
+            needs_force: false,
+        });
         node.close();
     }
 }

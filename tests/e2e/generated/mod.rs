@@ -4,6 +4,7 @@ mod age;
 mod beside_haproxy;
 mod seeds;
 mod status;
+mod typing_errors;
 
 use crate::support::harness::Test;
 
@@ -14,6 +15,7 @@ pub(crate) fn tests() -> Vec<Test> {
         beside_haproxy::GENERATOR,
         beside_haproxy::frontends::GENERATOR,
         status::GENERATOR,
+        typing_errors::GENERATOR,
     ];
     generators
         .iter()

@@ -23,20 +23,25 @@ pub(super) struct Generator {
     pub(super) path: &'static str,
     /// The seeds of `tests/run --long`.
     pub(super) fixed_seeds: &'static [u64],
+    /// Those of them that are also in the quick run.
+    pub(super) quick_seeds: &'static [u64],
     pub(super) body: fn(Sandbox, u64) -> Outcome,
 }
 
 impl Generator {
-    /// One long test for each selected seed.
+    /// One test for each selected seed.
     pub(super) fn tests(&self) -> Vec<Test> {
         let seeds = match env::var(SEEDS) {
             Ok(list) => list.split_whitespace().flat_map(parse_range).collect(),
             Err(_) => self.fixed_seeds.to_vec(),
         };
         let test = |seed| {
-            Test::seeded(self.path, self.body, seed)
-                .long()
-                .within(TIMEOUT)
+            let test = Test::seeded(self.path, self.body, seed).within(TIMEOUT);
+            if self.quick_seeds.contains(&seed) {
+                test
+            } else {
+                test.long()
+            }
         };
         seeds.into_iter().map(test).collect()
     }

@@ -11,6 +11,7 @@ mod init;
 mod moved_connections;
 mod notify;
 mod overrides;
+mod refused_start;
 mod reload;
 mod reload_vips;
 mod restart;
@@ -35,6 +36,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     upgrade::TESTS,
     moved_connections::TESTS,
     restart::TESTS,
+    refused_start::TESTS,
     start_errors::TESTS,
     host_faults::TESTS,
     notify::TESTS,

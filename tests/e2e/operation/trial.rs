@@ -22,7 +22,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced),
     test_fn!(the_removal_of_an_address_or_port_in_use_needs_force),
     test_fn!(a_backup_refuses_a_file_that_would_harm_the_clients_of_the_holder),
-    test_fn!(an_allow_that_admits_none_of_the_latest_clients_needs_force).long(),
+    test_fn!(an_allow_that_refuses_a_client_needs_force_and_only_operators_see_that_client).long(),
     test_fn!(an_address_whose_machine_answers_only_arp_is_in_use).long(),
     test_fn!(failures_that_leave_the_clients_served_and_removals_are_only_warnings).long(),
     test_fn!(reload_doctor_and_status_agree_about_a_port_of_another_program).long(),
@@ -168,8 +168,7 @@ fn a_backup_refuses_a_file_that_would_harm_the_clients_of_the_holder(sandbox: Sa
     let ha1 = cluster.node("ha1")?;
     let ha2 = cluster.node("ha2")?;
     let before = digest(ha2)?;
-    // The daemon reads its sample of the clients once a second.
-    answers(&cluster, Instant::now() + Duration::from_secs(2), 1)?;
+    answers(&cluster, Instant::now(), 1)?;
     let other_port = DEFAULT_CONFIG.with("service.0.listen.0", "0.0.0.0:8");
     for (file, reason) in [
         (other_port.clone(), "the file removes 192.168.56.69:80/tcp"),
@@ -179,7 +178,7 @@ fn a_backup_refuses_a_file_that_would_harm_the_clients_of_the_holder(sandbox: Sa
         ),
         (
             DEFAULT_CONFIG.with_options("service.0", "allow = ['192.168.65.0/24']"),
-            "`allow` of `myweb` admits none",
+            "`allow` of `myweb` refuses clients",
         ),
     ] {
         fs::write(ha2.config(), file)?;
@@ -344,22 +343,33 @@ fn an_address_whose_machine_answers_only_arp_is_in_use(sandbox: Sandbox) -> Outc
     Ok(())
 }
 
-fn an_allow_that_admits_none_of_the_latest_clients_needs_force(sandbox: Sandbox) -> Outcome {
+fn an_allow_that_refuses_a_client_needs_force_and_only_operators_see_that_client(
+    sandbox: Sandbox,
+) -> Outcome {
     let cluster = cluster::start(sandbox)?;
     ready(&cluster)?;
     let lab = &cluster.lab;
-    // The daemon reads its sample of the clients once a second.
-    let since = Instant::now();
-    cluster.wait_for("clients for two seconds", || {
-        since.elapsed() > Duration::from_secs(2)
-    })?;
     answers(&cluster, Instant::now(), 10)?;
     let allow =
         |network| DEFAULT_CONFIG.with_options("service.0", &format!("allow = ['{network}']"));
+    let output = reload_all(lab, &allow("192.168.65.0/24"), 1)?;
+    let client = lab.machine("client")?.address();
+    assert_has(&output, "`allow` of `myweb` refuses clients");
     assert_has(
-        &reload_all(lab, &allow("192.168.65.0/24"), 1)?,
-        "`allow` of `myweb` admits none of its latest clients, such as 192.168.56.",
+        &output,
+        &format!("one such client is {client}, at {VIP}:80/tcp"),
     );
+    await_problem(lab, "ha1", "reload_refused", &["`allow` of `myweb`"])?;
+    for path in ["/api/v1/status", "/api/v1/events", "/api/v1/baseline"] {
+        let mut curl = lab.machine("ha1")?.command("curl");
+        curl.args(["--silent", "--fail", "--noproxy", "*"]);
+        let public = curl.arg(format!("http://127.0.0.1:7781{path}")).succeed()?;
+        let mut words = public.split(|one: char| one != '.' && !one.is_ascii_digit());
+        assert!(
+            public.len() > 100 && words.all(|word| word != client.to_string()),
+            "{public}"
+        );
+    }
     reload_all(lab, &allow("192.168.56.0/24"), 0)?;
     answers(&cluster, Instant::now(), 10)?;
     Ok(())

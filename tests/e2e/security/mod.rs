@@ -4,7 +4,7 @@ mod admin_access;
 mod forged_packets;
 mod hostile_daemon;
 mod open_connections;
-mod privileges;
+pub(crate) mod privileges;
 mod secrets;
 mod strangers;
 

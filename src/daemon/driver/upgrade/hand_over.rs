@@ -198,8 +198,8 @@ fn save_state(
     reload_again: bool,
 ) -> (UpgradeState, Time) {
     let report = driver.report.save(driver.core.vips());
-    driver.services.update_client_history(clock::now());
-    let clients = driver.services.clients.clone();
+    driver.services.update_client_sample(clock::now());
+    let sampled_clients = driver.services.clients.clients().cloned().collect();
     // The core comes after the slow parts, because the offer's time limit counts from here.
     let now = clock::now();
     let core = driver.core.save(now);
@@ -212,7 +212,7 @@ fn save_state(
             .save(driver.core.members(), driver.core.overrides()),
         guard: driver.guard.save(),
         report,
-        clients,
+        sampled_clients,
         vip_addresses: driver.node.config.vip_addresses(),
         owed_notify: driver.health.notify.pending_runs().collect(),
         reloaded: Some(reloaded),

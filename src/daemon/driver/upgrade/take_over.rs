@@ -101,7 +101,9 @@ fn restore_parts(driver: &mut Driver, state: &mut UpgradeState) {
         driver.core.services(),
         now,
     );
-    driver.services.clients = take(&mut state.clients);
+    for (client, at) in take(&mut state.sampled_clients) {
+        driver.services.clients.record(client, at);
+    }
     driver.health.notify.restore(
         &state.owed_notify,
         driver.core.vips(),

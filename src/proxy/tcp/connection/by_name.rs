@@ -199,7 +199,7 @@ impl Connection {
             Err(error) if error.kind() == ErrorKind::WouldBlock => 0,
             Ok(_) | Err(_) => return CLIENT_GONE,
         };
-        let service = match read_hello(&bytes[..count]) {
+        let (service, name) = match read_hello(&bytes[..count]) {
             Hello::Named(name) => stage.routes.choose(Some(&name)),
             Hello::Incomplete if !is_late && !self.client.has_ended() => {
                 let end = is_address_new
@@ -208,6 +208,9 @@ impl Connection {
             }
             Hello::Incomplete | Hello::Other => stage.routes.choose(None),
         };
+        if name.is_some() {
+            self.origin.get_or_insert_default().server_name = name;
+        }
         match service {
             Some(service) => self.ask_for_place(service, slot, context),
             // A check of the port is no client with a wrong name.
@@ -237,7 +240,6 @@ impl Connection {
         context: &mut WorkerContext,
     ) -> Outcome {
         self.service = service;
-        context.sample_named_client(service, self.client.socket());
         if let Err(outcome) = self.apply_rules(context) {
             return outcome;
         }

@@ -17,6 +17,7 @@ use crate::socket::side::{MovedSide, Side};
 use crate::socket::token::EventSource;
 use crate::tcp::attempt::ConnectAttempt;
 use crate::tcp::relay::{MovedRelay, Outcome, Relay};
+use chinthe_config::RequestedName;
 use chinthe_model::{EndpointId, PoolTarget, Time};
 
 /// What a new daemon needs to continue a [`Connection`].
@@ -26,6 +27,8 @@ pub(crate) struct MovedConnection {
     stage: MovedStage,
     accepted_at: Time,
     announced: Option<(SocketAddr, SocketAddr)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    server_name: Option<RequestedName>,
     record: Option<MovedRecord>,
     has_keepalive: bool,
     exchange: Exchange,
@@ -143,6 +146,7 @@ impl Connection {
             stage,
             accepted_at: self.accepted_at,
             announced: origin.announced,
+            server_name: origin.server_name,
             record: self.record.map(|record| {
                 let backend = record.served.map(|served| served.backend);
                 record.export(backend)
@@ -163,8 +167,11 @@ impl Connection {
         attachments: &Incoming,
         context: &mut WorkerContext,
     ) -> Option<(Self, Outcome)> {
-        let origin = moved.announced.map(|announced| Origin {
-            announced: Some(announced),
+        let has_origin = moved.announced.is_some() || moved.server_name.is_some();
+        let server_name = moved.server_name.as_ref().map(|name| name.text.clone());
+        let origin = has_origin.then(|| Origin {
+            announced: moved.announced,
+            server_name: moved.server_name,
             ..Origin::default()
         });
         let mut connection = Self {
@@ -175,7 +182,7 @@ impl Connection {
             origin: origin.map(Box::new),
             record: moved
                 .record
-                .map(|record| record.import(context.logged(service))),
+                .map(|record| record.import(context.logged(service), server_name)),
             is_runnable: false,
             keepalive: if moved.has_keepalive {
                 Keepalive::On

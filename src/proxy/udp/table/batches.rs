@@ -10,7 +10,6 @@ use crate::socket::datagram::{Batch, Message, Route};
 use crate::socket::listener::Listener;
 use crate::socket::replies;
 use crate::udp::session::Client;
-use chinthe_config::Transport;
 use chinthe_wire::path_check;
 
 impl Sessions {
@@ -45,14 +44,13 @@ impl Sessions {
         &mut self,
         client: Client,
         mut messages: &[Message],
-        listener: &mut Listener,
+        listener: &Listener,
         context: &mut WorkerContext,
     ) {
         let mut datagrams = messages.iter().flat_map(|message| message.split());
         let has_question = datagrams.any(|datagram| datagram.bytes == path_check::QUESTION);
         while let [first, rest @ ..] = messages {
             if !has_question && let Some(slot) = self.by_client.get(&client).copied() {
-                record_sample(client, listener, context);
                 self.send(slot, &mut messages, context);
                 continue;
             }
@@ -62,7 +60,6 @@ impl Sessions {
                     let answer = Message::single(path_check::ANSWER, route);
                     replies::send(&listener.socket, &[answer]);
                 } else {
-                    record_sample(client, listener, context);
                     self.pass_on(listener.service, client, context.now, bytes, context);
                 }
             }
@@ -133,15 +130,5 @@ impl Sessions {
                 }
             }
         }
-    }
-}
-
-/// Records the two addresses of a client for the trial of a reload, if a sample is due.
-fn record_sample(client: Client, listener: &mut Listener, context: &WorkerContext) {
-    if listener.samples.is_due(context.now) {
-        let shared = &context.shared;
-        shared.frontends.record(Transport::Udp, client.frontend);
-        let id = context.service_id(listener.service);
-        shared.clients.record(id, client.address.ip());
     }
 }

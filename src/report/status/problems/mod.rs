@@ -270,8 +270,8 @@ problems! {
     LookupFails(backend: BackendName, name: String, reason: String) "lookup_fails" Degraded Gossiped after 5 s:
         "The name of a backend does not resolve. Its last addresses stay in use until the daemon restarts."
         => backend::lookup_fails;
-    ReloadRefused(error: String) "reload_refused" Degraded Gossiped after 0 s:
-        "A node has refused its new configuration and uses the old one."
+    ReloadRefused(error: String, #[serde(default)] is_applied: bool) "reload_refused" Degraded Gossiped after 0 s:
+        "A node has refused its new configuration and uses the old one. Without a copy of the old one, a start has applied it."
         => node::reload_refused;
     StateNotStored(directory: String, error: Option<String>) "state_not_stored" Degraded Gossiped after 0 s:
         "A node can't store overrides and events, because its disk is full, slow or broken, or has the files of a later version."

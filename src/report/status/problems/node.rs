@@ -144,12 +144,20 @@ pub(crate) fn out_of_resources(node: &str) -> Wording {
     )
 }
 
-pub(crate) fn reload_refused(node: &str, error: &str) -> Wording {
+pub(crate) fn reload_refused(node: &str, error: &str, is_applied: &bool) -> Wording {
+    if *is_applied {
+        return Wording::of_node(
+            format!(
+                "`{node}` has started with a refused configuration, because it has no safe copy of the old one: {error}"
+            ),
+            "correct the file with `chinthe edit`, or confirm it with `chinthe reload --force`",
+        );
+    }
     let message =
         format!("`{node}` has refused its new configuration and uses the old one: {error}");
     Wording::of_node(
         message,
-        "the refused file is still on disk, so the next start applies it or fails; correct it on that node with `chinthe edit`, or restore it and run `chinthe reload`",
+        "the refused file is still on disk; correct it on that node with `chinthe edit`, or restore it and run `chinthe reload`",
     )
 }
 

@@ -121,6 +121,7 @@ fn of_incidents(snapshot: &Snapshot, traffic: &TrafficWatch) -> Vec<Problem> {
     {
         problems.push(Problem::ReloadRefused {
             error: error.clone(),
+            is_applied: incidents.runs_refused_file,
         });
     }
     problems

@@ -25,6 +25,7 @@ use crate::support::program::Program;
 pub(super) const GENERATOR: Generator = Generator {
     path: module_path!(),
     fixed_seeds: &[1],
+    quick_seeds: &[],
     body: an_old_cluster_equals_a_fresh_one,
 };
 

@@ -20,6 +20,7 @@ use crate::support::servers::run;
 pub(in crate::generated) const GENERATOR: Generator = Generator {
     path: module_path!(),
     fixed_seeds: &[1, 2, 3, 4, 5, 6],
+    quick_seeds: &[],
     body: each_client_reaches_the_backend_that_haproxy_gives_it,
 };
 

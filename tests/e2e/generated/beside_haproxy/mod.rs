@@ -44,6 +44,7 @@ pub(super) const GENERATOR: Generator = Generator {
     // 27: the only server pauses for 14 s, and is marked as down meanwhile.
     // 164: one of four servers is full. 393: sticky clients of two sections, and a lost packet.
     fixed_seeds: &[11, 27, 37, 43, 49, 101, 107, 164, 393],
+    quick_seeds: &[],
     body: no_client_is_worse_off_than_with_haproxy,
 };
 

@@ -67,6 +67,7 @@ pub(super) const GENERATOR: Generator = Generator {
     fixed_seeds: &[
         138, 175, 261, 273, 281, 367, 413, 418, 1160, 1379, 1743, 1857,
     ],
+    quick_seeds: &[],
     body: the_reports_agree_with_the_wire,
 };
 
