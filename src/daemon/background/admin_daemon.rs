@@ -219,8 +219,9 @@ impl Daemon for AdminDaemon {
         })
     }
 
-    fn record_refusal(&self, error: String) {
-        self.reload_requests.send(ReloadRequest::Refused(error));
+    fn record_refusal(&self, error: String, needs_force: bool) {
+        self.reload_requests
+            .send(ReloadRequest::Refused { error, needs_force });
     }
 
     fn baseline(&self, with_clients: bool) -> oneshot::Receiver<String> {
@@ -228,11 +229,14 @@ impl Daemon for AdminDaemon {
             .driver
             .send_request(|answer| DriverNotification::Reload(LoopRequest::Baseline(answer)));
         spawn(async move {
-            let mut baseline = baseline.await.ok()?;
-            for service in baseline.services.iter_mut().filter(|_| !with_clients) {
-                service.clients.clear();
-            }
-            serde_json::to_string(&baseline).ok()
+            let (mut baseline, mut clients) = baseline.await.ok()?;
+            let write = move || {
+                if with_clients {
+                    baseline.clients = clients.describe();
+                }
+                serde_json::to_string(&baseline).ok()
+            };
+            tokio::task::spawn_blocking(write).await.ok()?
         })
     }
 

@@ -98,9 +98,15 @@ mod tests {
         };
         let error =
             "`allow` of `myweb` admits none of its latest clients, such as 192.0.2.66".into();
-        status.problems = [full, Problem::ReloadRefused { error }]
-            .map(|one| one.describe("ha1"))
-            .into();
+        status.problems = [
+            full,
+            Problem::ReloadRefused {
+                error,
+                is_applied: false,
+            },
+        ]
+        .map(|one| one.describe("ha1"))
+        .into();
         let mut event = Record::message(
             "",
             [("source".into(), "192.0.2.66".into())]
@@ -135,6 +141,7 @@ mod tests {
         let mut status = pair();
         status.problems = vec![
             Problem::ReloadRefused {
+                is_applied: false,
                 error: refusal.cause(),
             }
             .describe("ha1"),

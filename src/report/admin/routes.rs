@@ -181,7 +181,8 @@ async fn administer(
         FORGET => operator_api::forget(request, operator, daemon).await,
         REFUSAL => {
             let error = parameter(query, "error").unwrap_or_default();
-            daemon.record_refusal(chinthe_config::printable(&error.replace('\n', " ")));
+            let error = chinthe_config::printable(&error.replace('\n', " "));
+            daemon.record_refusal(error, flag(query, "needs_force"));
             closing(json(&()))
         }
         RELOAD => {

@@ -12,6 +12,7 @@ mod moved_connections;
 mod notify;
 mod overrides;
 mod pipelines;
+mod refused_start;
 mod registration;
 mod reload;
 mod reload_vips;
@@ -39,6 +40,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     upgrade::TESTS,
     moved_connections::TESTS,
     restart::TESTS,
+    refused_start::TESTS,
     start_errors::TESTS,
     host_faults::TESTS,
     notify::TESTS,
