@@ -411,7 +411,7 @@ settings! {
     VIP_PRIORITY: PerNode<u8> = "vip.priority", Kind::PerNode(&Kind::Integer(1, 255)), Default("100"), Reload,
         "The base priority, 1 to 254: for all nodes, or per node: { ha1 = 101 }; other nodes have 100. 255 is for the node whose own address this is (VRRP's address owner).";
     VIP_ADVERTISEMENT_INTERVAL: Duration = "vip.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_ADVERTISEMENT), Default("\"100ms\""), Reload,
-        "How often each node sends its state to the others, 10ms to 40s. After 1.5 intervals of silence the others suspect that the holder has failed.";
+        "How often a holder sends its state to the others, 10ms to 40s. After 1.5 intervals of silence the others suspect that it has failed. A backup at rest can wait for a second.";
     VIP_DEAD_INTERVAL: Option<Duration> = "vip.dead_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_HANG_TIMEOUT), Commented("\"2s\""), Reload,
         "How long the other nodes wait for a holder whose machine is silent, up to 10s. A pause of the machine, as for a snapshot, moves nothing if it is shorter than this by `advertisement_interval` and 100ms. A failover after a power loss takes this long; stops, crashes and planned moves don't wait. The longest value in a `group` applies to the whole group. The minimum is 1.5 times `advertisement_interval`. Default: the minimum, usually 150ms; with a notify command 3s, or `cluster.hang_timeout` if the file sets a shorter one.";
     VIP_PREEMPT: PerNode<bool> = "vip.preempt", Kind::PerNode(&Kind::Flag), Default("true"), Reload,

@@ -85,7 +85,7 @@ impl ElectionSituation<'_> {
     /// of `PROTOCOL.md`). `None` if there is no such report now.
     pub(crate) fn holder_seen_by_peers_valid_until(&self) -> Option<Time> {
         self.members
-            .holder_seen_by_peers_valid_until(self.vip, self.me)
+            .holder_seen_by_peers_valid_until(self.vip, self.me, self.timing.interval)
             .filter(|at| self.now < *at)
     }
 

@@ -1,6 +1,6 @@
 //! The state machine of one VIP on one node.
 //!
-//! `PROTOCOL.md` has the diagram of the states. R1 to R24 are its rules.
+//! `PROTOCOL.md` has the diagram of the states. R1 to R26 are its rules.
 
 use std::time::Duration;
 

@@ -92,6 +92,7 @@ impl Scenario {
             common.vips = common.vips.max(2);
             common.placement = Placement::Address;
         }
+        common.versions_differ = seed % 7 == 3;
         common.has_one_writer = seed & 1 == 1;
         common.is_all_active = vips == Vips::AllActive;
 

@@ -95,7 +95,12 @@ fn of_64_nodes_the_best_one_left_takes_100_vips_also_if_ten_candidates_die_with_
 
 #[test]
 fn only_the_best_candidate_probes_a_late_holder() {
-    let mut world = cluster_with(32, 1, &Common::defaults(false));
+    // The claim ends the rest of quiet backups, which would hide the difference.
+    let common = Common {
+        versions_differ: true,
+        ..Common::defaults(false)
+    };
+    let mut world = cluster_with(32, 1, &common);
     let at_rest = traffic(&mut world, |_| ());
     let late = traffic(&mut world, |world| {
         world.inject_for(

@@ -95,6 +95,7 @@ fn cluster(words: &[&str]) -> Result<World, String> {
     for option in options {
         match *option {
             "majority" => common.majority = true,
+            "not-quiet" => common.versions_differ = true,
             "one-seed" => common.one_seed = true,
             "no-probes" => common.probe_method = ProbeMethod::Timeout,
             "slow" => common.interval = Duration::from_millis(500),

@@ -21,7 +21,7 @@
 //!   `addresses` (reloads that move them), `takeover` (how long it takes), `scale` (up to 64
 //!   nodes), `overload` (late daemons), `splits` (partly broken networks), `path_checks` (holders that
 //!   clients don't reach), `ring` (where packets are passed on), `voters` (restarts with a
-//!   majority), and `firewall` (nodes without communication). `replication` adds forwarders and
+//!   majority), `quiet` (backups at rest), and `firewall` (nodes without communication). `replication` adds forwarders and
 //!   connections to a cluster.
 
 #![allow(
@@ -44,6 +44,7 @@ mod overload;
 mod owners;
 mod path_checks;
 mod policy;
+mod quiet;
 mod reloads;
 mod replication;
 mod ring;

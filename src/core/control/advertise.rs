@@ -3,7 +3,8 @@
 //! With N nodes the number of advertisements grows with N². In a large cluster a node advertises
 //! less often while no other node waits for it, and announces the longer interval, so that the
 //! others adapt their timeouts. It still sends every change at once, and a holder advertises at
-//! every interval.
+//! every interval. In a cluster of any size, a backup omits most advertisements while nothing
+//! changes: see `rest`.
 //!
 //! In a small cluster the backups advertise right after the holder. The holder's advertisement
 //! wakes all nodes anyway, and they then handle all advertisements together.
@@ -14,6 +15,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::rest::{Rest, RestingState, may_be_quiet};
 use crate::limits::ConnectionLimits;
 use crate::local::NodeState;
 use crate::model::timing::HOLD_RENEWAL;
@@ -24,6 +26,7 @@ use crate::model::{
 use crate::output::{Effects, Output};
 use crate::vip::VipInstance;
 use chinthe_election::guard::VipOrder;
+use chinthe_election::members::QUIET_INTERVAL;
 
 /// How much longer than an interval a backup waits for the holder's advertisement, in tenths of an
 /// interval. A backup sends its own advertisement right after the holder's, so that the nodes wake
@@ -41,9 +44,10 @@ const FENCE_STEP: Duration = Duration::from_millis(50);
 /// The schedule of this node's advertisements, and of the renewals of its holds.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Advertiser {
-    /// The interval that the advertisements announce. Longer than the configured one for a backup
-    /// in a large cluster.
+    /// The time between two regular advertisements, of which a quiet node omits most. Longer than the
+    /// configured interval for a backup in a large cluster.
     interval: Duration,
+    rest: Rest,
     /// The id of this run of the node's guard process, which may resign on the daemon's behalf.
     guard: Incarnation,
     /// The number of the last advertisement that went to all members.
@@ -104,7 +108,12 @@ impl Advertiser {
     /// When [`advertise_and_renew_if_due`](Self::advertise_and_renew_if_due) has to be called next:
     /// for the next advertisement, or for the renewal of the holds.
     pub(super) fn deadline(&self) -> Time {
-        self.advertise_at.min(self.renew_holds_at)
+        self.next_advertisement_at().min(self.renew_holds_at)
+    }
+
+    fn next_advertisement_at(&self) -> Time {
+        let of_rest = self.rest.deadline();
+        of_rest.map_or(self.advertise_at, |at| at.min(self.advertise_at))
     }
 
     /// Whether an advertisement leaves in this round.
@@ -124,6 +133,12 @@ impl Advertiser {
 
     pub(super) fn request_reply(&mut self, to: MemberId) {
         self.awaiting_reply.insert(to);
+    }
+
+    /// Records a query. Its sender misses this node, or is about to hand a VIP over.
+    pub(super) fn record_query(&mut self, from: MemberId) {
+        self.rest.end();
+        self.request_reply(from);
     }
 
     pub(super) fn cancel_replies(&mut self) {
@@ -187,8 +202,12 @@ impl Advertiser {
         if std::mem::take(&mut self.follows_holder) {
             self.advertise_at = self.advertise_at.min(now);
         }
-        let is_due = std::mem::take(&mut effects.advertise_now)
-            || now >= self.advertise_at
+        let is_urgent = std::mem::take(&mut effects.advertise_now);
+        if is_urgent {
+            self.rest.end();
+        }
+        let is_due = is_urgent
+            || now >= self.next_advertisement_at()
             || (self.owes_beacon && may_send_beacon(node, vips, now));
         // Holds are also renewed with every advertisement. Its beacon opens the fence, and a hold
         // should end just before that fence closes.
@@ -206,7 +225,11 @@ impl Advertiser {
         }
         self.interval = interval_to_advertise(node, vips, now);
         limits.copy_reports_to_advertisement(node, now);
-        effects.push(Output::Advertise(self.next_broadcast(node, vips, now)));
+        let state = (self.interval < QUIET_INTERVAL && may_be_quiet(node, vips, now))
+            .then(|| RestingState::new(self.current_advertisement(node, vips, now), node));
+        if self.rest.needs_advertisement(state, node, now) {
+            effects.push(Output::Advertise(self.next_broadcast(node, vips, now)));
+        }
         self.schedule_next(node, vips, now);
     }
 
@@ -280,7 +303,11 @@ impl Advertiser {
             name: node.settings.name.clone(),
             version: node.settings.version.clone(),
             config: node.settings.config,
-            interval: self.interval,
+            interval: if self.rest.announces_quiet() {
+                QUIET_INTERVAL
+            } else {
+                self.interval
+            },
             hang_timeout: node.timing.hang_timeout,
             wall_clock: 0,
             wall_clock_microseconds: 0,
@@ -294,7 +321,7 @@ impl Advertiser {
                 .iter()
                 .map(|vip| vip.advertisement(&node.context(now)))
                 .collect(),
-            last_seen: node.members.last_seen_entries(now),
+            last_seen: node.members.last_seen_entries(node.timing.interval, now),
             findings: node.paths.findings.clone(),
             voters: node.settings.voters.clone().unwrap_or_default(),
             can_vote: node.can_vote,
@@ -396,8 +423,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        Core, Input, LinkState, Mac, MemberId, Message, PreemptPolicy, ProbeMethod, Resignation,
-        Settings, VipAdvertisement, VipId, VipSettings, ideal_guard_reply,
+        Core, Input, LastSeen, LinkState, Mac, MemberId, Message, PreemptPolicy, ProbeMethod,
+        Resignation, Settings, VipAdvertisement, VipId, VipSettings, ideal_guard_reply,
     };
 
     const VIP: VipId = VipId(1);
@@ -441,6 +468,8 @@ mod tests {
         has_holder: bool,
         /// How long after each full interval the other nodes advertise.
         offset: Duration,
+        /// What the other nodes report about the receipt of this one.
+        last_seen: Vec<LastSeen>,
         sequence: u64,
         /// When this node advertised in the last second, and the interval that it announced.
         sent: Vec<(Time, Duration)>,
@@ -510,6 +539,7 @@ mod tests {
                 others,
                 has_holder: true,
                 offset: Duration::ZERO,
+                last_seen: Vec::new(),
                 sequence: 0,
                 sent: Vec::new(),
             }
@@ -528,10 +558,11 @@ mod tests {
                     self.sequence += 1;
                     for other in self.others.clone() {
                         let is_holder = other == HOLDER && self.has_holder;
-                        self.receive(
-                            other,
-                            Message::Advertisement(advertisement(self.sequence, is_holder)),
-                        );
+                        let advertisement = Advertisement {
+                            last_seen: self.last_seen.clone(),
+                            ..advertisement(self.sequence, is_holder)
+                        };
+                        self.receive(other, Message::Advertisement(advertisement));
                     }
                 }
                 self.now = self.now + Duration::from_millis(10);
@@ -597,6 +628,25 @@ mod tests {
                     .iter()
                     .all(|(_, interval)| *interval == INTERVAL * intervals)
             );
+        }
+    }
+
+    #[test]
+    fn a_backup_is_quiet_only_beside_nodes_that_confirm_its_longer_interval() {
+        for (age, count, announced) in [
+            (Duration::ZERO, 1, QUIET_INTERVAL),
+            (INTERVAL * 9 / 10, 10, INTERVAL),
+        ] {
+            let mut backup = Backup::with_others(1);
+            let (member, address) = (MemberId(ME), address(ME));
+            backup.last_seen = vec![LastSeen {
+                member,
+                address,
+                age,
+            }];
+            backup.run_for(8);
+            let intervals: Vec<_> = backup.sent.iter().map(|(_, interval)| *interval).collect();
+            assert_eq!(intervals, vec![announced; count]);
         }
     }
 

@@ -17,6 +17,7 @@ mod input;
 pub mod notify;
 mod observation;
 mod receive;
+mod rest;
 pub mod round;
 mod saved;
 pub mod supervisor;
@@ -339,6 +340,7 @@ impl Core {
             self.vips.deadline(),
             self.node.next_deadline_for_all_vips(self.decided_at),
             self.node.readiness.deadline(),
+            self.node.members.next_query_at(),
             self.overrides.deadline(),
             self.waiting_clients.deadline,
             self.limits.deadline(),
@@ -367,7 +369,7 @@ impl Core {
         Observation {
             node: node.observe(),
             cluster: node.observe_cluster(now),
-            vips: vips.observe(&self.node_order(now), &node.context(now)),
+            vips: vips.observe(&self.order_of(|_| true, now), &node.context(now)),
             services: node
                 .services
                 .observe(node.settings.me, node.peers(now), earlier),
@@ -409,7 +411,14 @@ impl Core {
 
     /// A snapshot that ranks the running nodes for each VIP, by their advertisements. It shows
     /// which node could take a VIP over, and whether an operator's move is possible.
+    ///
+    /// It leaves out a quiet member that answers no queries. That one can have died seconds ago.
     pub fn node_order(&self, now: Time) -> SuccessionOrder<'_> {
+        self.order_of(|member| !member.is_quiet() || member.is_alive(now), now)
+    }
+
+    /// The order of this node and of the running members for which `counts` is true.
+    fn order_of(&self, counts: impl Fn(&Member) -> bool, now: Time) -> SuccessionOrder<'_> {
         let mut own = self
             .advertiser
             .current_advertisement(&self.node, &self.vips, now);
@@ -417,6 +426,7 @@ impl Core {
         let others = self
             .members()
             .alive_or_suspect(now)
+            .filter(|(_, member)| counts(member))
             .map(|(id, member)| (id, member.advertisement().clone()));
         let nodes = others.chain([(self.node.settings.me, own)]).collect();
         let addresses = self

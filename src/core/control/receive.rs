@@ -53,11 +53,15 @@ impl Exchange<'_> {
         }
     }
 
-    /// Sends the vote requests, resignations and advertisements that are due after a decision.
+    /// Sends the vote requests, resignations, queries and advertisements that are due after a decision.
     pub(super) fn send_due_messages(&mut self) {
         self.request_votes();
         self.send_resignations();
         let Surroundings { node, effects, now } = &mut self.around;
+        for to in node.members.take_due_queries(*now) {
+            let message = Message::Query;
+            effects.push(Output::Send { to, message });
+        }
         self.advertiser
             .advertise_and_renew_if_due(node, self.vips, self.limits, *now, effects);
         self.advertiser.send_replies(node, self.vips, *now, effects);
@@ -81,7 +85,7 @@ impl Exchange<'_> {
                     .node
                     .roster
                     .record_possible_node_at(address, now);
-                self.advertiser.request_reply(from);
+                self.advertiser.record_query(from);
             }
             Message::Resignation(resignation) => {
                 let message = Message::Acknowledgement(resignation.id);
@@ -121,7 +125,9 @@ impl Exchange<'_> {
         // The datagram may have waited in the socket, so the sender is judged as of its arrival.
         let before = Before {
             was_alive: known.is_some_and(|member| member.is_alive(arrived_at)),
-            was_cut_off: known.is_some_and(|member| member.is_returning_after_silence(arrived_at)),
+            was_cut_off: known.is_some_and(|member| {
+                member.is_returning_after_silence(&advertisement, arrived_at)
+            }),
         };
         let has_restarted = known.is_some_and(|member| member.incarnation() != incarnation);
         // An outdated advertisement can be a recording, whose nodes and files are long gone.

@@ -20,6 +20,9 @@ pub(crate) enum Decision {
     /// The holder keeps the VIP. If another node would otherwise get it, the value names that node
     /// and the reason for the refusal.
     Keep(Option<HandOverRefusal>),
+    /// The holder keeps the VIP until the quiet members have answered a query, because one of them
+    /// would be the successor (R26 of `PROTOCOL.md`).
+    Ask(HandOverRefusal),
     /// The holder releases the VIP to this successor, for this cause. The successor is `None` if
     /// the holder has to release the VIP and there is no other candidate.
     HandOver(Option<MemberId>, Cause),
@@ -88,19 +91,41 @@ impl<'a> HandOverChoice<'a> {
             (has_majority, may_receive(other), Rank::of_member(other))
         });
         let Some(first) = first else {
-            return Decision::HandOver(None, cause);
+            return self.decide_without_alive_candidate(cause);
         };
         if cause == Cause::Drain {
             // A drained node still works, so it waits for the node that the command has judged.
             return match self.why_unable_to_acquire(&first) {
                 Some(reason) => self.refuse_hand_over(&first, reason),
-                None => hand_over_to(&first, cause),
+                None => self.hand_over_to(&first, cause),
             };
         }
         let able = self.best_candidate(|other| {
             may_receive(other) && self.why_unable_to_acquire(other).is_none()
         });
-        hand_over_to(&able.unwrap_or(first), cause)
+        let successor = able.unwrap_or(first);
+        if !cause.old_holder_still_reaches_clients()
+            && successor.member.needs_query(self.context.now)
+        {
+            // Clients wait already, and the answer may not arrive. Without a successor the best
+            // candidate claims at once, and a dead one costs only its slot.
+            return Decision::HandOver(None, cause);
+        }
+        self.hand_over_to(&successor, cause)
+    }
+
+    /// Decides for a holder that is no longer eligible, and has no alive candidate. A quiet one whose
+    /// answer is late is better than none.
+    fn decide_without_alive_candidate(&self, cause: Cause) -> Decision {
+        let Context { members, now, .. } = *self.context;
+        let backups = members.responsive_backups(self.own.settings.id, now);
+        let late = backups
+            .filter(|other| other.member.is_quiet())
+            .max_by_key(Rank::of_member);
+        match late {
+            Some(late) if cause == Cause::Drain => self.refuse_hand_over(&late, Reason::Pending),
+            late => Decision::HandOver(late.map(|late| late.id), cause),
+        }
     }
 
     /// Hands a VIP of a [group](super::group) to the node that holds its leader. This node keeps
@@ -118,7 +143,7 @@ impl<'a> HandOverChoice<'a> {
             // A node that doesn't advertise the pin would hand the VIP back at once.
             return self.refuse_hand_over(&leader, Reason::Pending);
         }
-        hand_over_to(&leader, Cause::Group)
+        self.hand_over_to(&leader, Cause::Group)
     }
 
     /// Decides on an [escape](LeadOverHolder::Escape). Unlike a failback, it isn't delayed by the
@@ -137,7 +162,7 @@ impl<'a> HandOverChoice<'a> {
         {
             return Some(self.refuse_hand_over(&next, Reason::BetterNodeExpected));
         }
-        Some(hand_over_to(&next, self.cause_of_escape(&next)?))
+        Some(self.hand_over_to(&next, self.cause_of_escape(&next)?))
     }
 
     /// The cause to report for an escape to `other`. `None` if the holder has no reason for one.
@@ -177,7 +202,7 @@ impl<'a> HandOverChoice<'a> {
         }
         Some(match self.why_successor_not_ready(&previous) {
             Some(reason) => self.refuse_hand_over(&previous, reason),
-            None => hand_over_to(&previous, Cause::PathFailed),
+            None => self.hand_over_to(&previous, Cause::PathFailed),
         })
     }
 
@@ -221,7 +246,7 @@ impl<'a> HandOverChoice<'a> {
             // The candidate may only be the first to notice a repair of all nodes.
             return Some(self.refuse_hand_over(&next, Reason::AwaitsProof));
         }
-        Some(hand_over_to(&next, Cause::PathFailed))
+        Some(self.hand_over_to(&next, Cause::PathFailed))
     }
 
     /// The destination of a [speculative move](Self::move_speculatively): the best node without a
@@ -292,7 +317,7 @@ impl<'a> HandOverChoice<'a> {
         };
         Some(match self.why_failback_waits(&next) {
             Some(reason) => self.refuse_hand_over(&next, reason),
-            None => hand_over_to(&next, cause_of_preemption(&next)),
+            None => self.hand_over_to(&next, cause_of_preemption(&next)),
         })
     }
 
@@ -377,6 +402,19 @@ impl<'a> HandOverChoice<'a> {
         let Context { members, now, .. } = *self.context;
         let candidates = members.responsive_backups(self.own.settings.id, now);
         candidates.filter(move |other| other.member.is_alive(now))
+    }
+
+    /// Returns the decision to hand the VIP to `successor`, or to ask first whether it still runs.
+    fn hand_over_to(&self, successor: &MemberWithVipEntry<'_>, cause: Cause) -> Decision {
+        if successor.member.needs_query(self.context.now) {
+            Decision::Ask(HandOverRefusal {
+                candidate: successor.id,
+                reason: Reason::Pending,
+                seconds: 0,
+            })
+        } else {
+            Decision::HandOver(Some(successor.id), cause)
+        }
     }
 
     /// Returns the decision to keep the VIP instead of handing it to `other`. The holder advertises
@@ -509,10 +547,6 @@ impl<'a> HandOverChoice<'a> {
         }
         false
     }
-}
-
-fn hand_over_to(successor: &MemberWithVipEntry<'_>, cause: Cause) -> Decision {
-    Decision::HandOver(Some(successor.id), cause)
 }
 
 /// The cause to report for a hand-over that only the successor's priority justifies: an operator's

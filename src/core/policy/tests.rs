@@ -689,6 +689,7 @@ fn read_decision(pair: &Pair) -> Result<Cause, Option<Reason>> {
     ) {
         Decision::HandOver(_, cause) => Ok(cause),
         Decision::Keep(refusal) => Err(refusal.map(|refusal| refusal.reason)),
+        Decision::Ask(refusal) => Err(Some(refusal.reason)),
     }
 }
 

@@ -81,6 +81,8 @@ pub struct VipInstance {
     attempting_since: Option<Time>,
     /// Why this holder keeps the VIP from a node that asks for it.
     hand_over_refusal: Option<HandOverRefusal>,
+    /// The hand-over waits for the answers of the quiet members. The core takes this after each call.
+    asks_members: bool,
     /// An operator offers the VIP to a machine outside the cluster: this node releases it when
     /// another machine announces the address.
     is_offered: bool,
@@ -134,6 +136,7 @@ impl VipInstance {
             released: None,
             attempting_since: None,
             hand_over_refusal: None,
+            asks_members: false,
             is_offered: false,
             announcement: None,
             defends_at: None,
@@ -302,6 +305,10 @@ impl VipInstance {
                 context,
             ) {
                 Decision::Keep(hand_over_refusal) => self.hand_over_refusal = hand_over_refusal,
+                Decision::Ask(hand_over_refusal) => {
+                    self.hand_over_refusal = Some(hand_over_refusal);
+                    self.asks_members = true;
+                }
                 Decision::HandOver(successor, cause) => {
                     if let Some(to) = successor {
                         self.candidate.record_hand_over(to, context);
@@ -844,6 +851,14 @@ impl VipInstance {
         self.state() != VipState::Active
             && !self.election.is_claiming_or_acquiring()
             && !(self.settings().is_all_active && self.has_addresses_hidden_from_arp())
+    }
+
+    /// Whether this node has neither the VIP nor connections of it, and receives its holder.
+    pub(crate) fn is_idle_backup(&self, context: &Context<'_>) -> bool {
+        self.may_advertise_less_often()
+            && matches!(self.presence, AddressPresence::Absent { .. })
+            && chinthe_election::best_living_holder(context.members, self.id(), context.now)
+                .is_some()
     }
 
     /// This VIP's entry in this node's advertisement.

@@ -401,6 +401,9 @@ impl Vips {
         let had_addition = vip.addition.is_some();
         let now = *now;
         step(vip, &node.context(now));
+        if std::mem::take(&mut vip.asks_members) {
+            node.members.ask_quiet_members(now);
+        }
         // While added addresses were acquired separately, the guard had them as a VIP of their own.
         // The VIPs of a guard never change, so the end of that needs a new guard.
         self.needs_new_guard |= had_addition && vip.addition.is_none();

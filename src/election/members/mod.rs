@@ -14,13 +14,14 @@
 //!
 //! A member is dead after four intervals at the earliest. An election waits no longer than that for
 //! a silent member, even with a long `hang_timeout`: only a [responsive](Member::is_responsive)
-//! member gets its turn to claim a VIP.
+//! member gets its turn to claim a VIP. A [quiet](Member::is_quiet) member has the times in `quiet`.
 //!
 //! With its next advertisement a member is `Alive` again. The guard resigns if the daemon is dead,
 //! hangs or can't reach the network.
 
 mod loss;
 mod observation;
+mod quiet;
 mod roster;
 mod state;
 
@@ -29,12 +30,14 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 pub use self::observation::MemberObservation;
+pub use self::quiet::QUIET_INTERVAL;
 pub use self::roster::{Absence, ConfiguredNode, NodeRecord, Roster};
 pub use self::state::MemberState;
 
 pub use self::loss::PacketLossWindow;
 
 use self::loss::MAX_LOSS;
+use self::quiet::Queries;
 use chinthe_model::timing::silence_until_suspect;
 use chinthe_model::{
     Advertisement, Holder, Incarnation, LastSeen, Mac, MemberId, Time, Verdict, VipAdvertisement,
@@ -139,6 +142,8 @@ pub struct Member {
     /// follows from `last_seen_at`, and is stored because every decision reads it for each member.
     suspect_at: Time,
     unresponsive_at: Time,
+    /// `Some` while the member is quiet.
+    queries: Option<Queries>,
     /// The member's newest advertisement.
     advertisement: Advertisement,
     advertised_at: Time,
@@ -196,6 +201,8 @@ impl Members {
             member.unicast_at = unicast_at;
             return None;
         }
+        let queries = known.as_ref().and_then(|member| member.queries);
+        let is_quiet = quiet::is_sender_quiet(&advertisement);
         let resigned = known
             .map(|member| std::mem::take(&mut member.resigned))
             .unwrap_or_default();
@@ -242,6 +249,7 @@ impl Members {
             last_seen_at: now,
             suspect_at: now,
             unresponsive_at: now,
+            queries: is_quiet.then(|| queries.unwrap_or_else(|| Queries::after_arrival(now))),
             advertisement,
             advertised_at: now,
             unicast_at,
@@ -382,6 +390,38 @@ impl Members {
         }
     }
 
+    /// Makes a query due to each quiet member, before a hand-over (R26 of `PROTOCOL.md`). One that
+    /// doesn't answer becomes suspect.
+    pub fn ask_quiet_members(&mut self, now: Time) {
+        for (_, member) in &mut self.list {
+            if let Some(queries) = &mut member.queries {
+                queries.begin(now);
+                member.suspect_at = queries.suspect_at();
+            }
+        }
+    }
+
+    /// Returns the quiet members that get a query now, and schedules their next ones.
+    pub fn take_due_queries(&mut self, now: Time) -> Vec<MemberId> {
+        let mut due = Vec::new();
+        for (id, member) in &mut self.list {
+            if member.queries.as_mut().is_some_and(|one| one.take_due(now))
+                && member.is_alive_or_suspect(now)
+            {
+                due.push(*id);
+            }
+        }
+        due
+    }
+
+    /// When the next query to a quiet member is due.
+    pub fn next_query_at(&self) -> Option<Time> {
+        let times = self.values().filter_map(|member| {
+            Some(member.queries?.next_at).filter(|at| member.is_alive_or_suspect(*at))
+        });
+        times.min()
+    }
+
     /// Removes the dead or departed members whose last advertisement is too old, or that no longer
     /// belong to the cluster according to `roster`. Returns their ids.
     pub fn remove_expired(&mut self, roster: &Roster, now: Time) -> Vec<MemberId> {
@@ -462,13 +502,17 @@ impl Members {
         self.values().filter(is_ready).count()
     }
 
-    /// When this node last received each member's advertisement, for its own advertisement.
-    pub fn last_seen_entries(&self, now: Time) -> Vec<LastSeen> {
+    /// When this node last received each member's advertisement, for its own advertisement. The
+    /// recipients judge the ages by this node's interval. So a backup whose interval is longer
+    /// than `configured` counts as just received until its next advertisement is due.
+    pub fn last_seen_entries(&self, configured: Duration, now: Time) -> Vec<LastSeen> {
         self.iter()
             .map(|(id, member)| LastSeen {
                 member: id,
                 address: member.address,
-                age: now.since(member.last_seen_at),
+                age: now.since(
+                    member.last_seen_at + member.longer_interval(configured).unwrap_or_default(),
+                ),
             })
             .collect()
     }
@@ -556,16 +600,22 @@ impl Members {
     /// Until when the reports of other members show that the VIP has a running holder other than
     /// `me`. Meanwhile this node must not claim the VIP (R5 of `PROTOCOL.md`). Each member reports
     /// when it last received the holder, and that counts for 1.5 of the holder's advertisement
-    /// intervals.
+    /// intervals. A holder that was quiet when this node last received it has `own_interval`.
     pub(crate) fn holder_seen_by_peers_valid_until(
         &self,
         vip: VipId,
         me: MemberId,
+        own_interval: Duration,
     ) -> Option<Time> {
         let ends = self.advertising_vip(vip).filter_map(|other| {
             let member = other.member;
             let Holder { member: id, term } = other.vip.reported_holder?;
-            let interval = self.get(id).unwrap_or(member).advertisement.interval;
+            let holder = self.get(id).unwrap_or(member);
+            let interval = if holder.is_quiet() {
+                own_interval
+            } else {
+                holder.advertisement.interval
+            };
             let seen_at = member.last_receipt_from(id)?;
             if id == me || self.has_resigned(id, vip, term) {
                 return None;
@@ -673,10 +723,11 @@ impl Members {
     }
 
     /// Whether `mac` is the MAC address with which a member answers for the VIP, and the member is
-    /// not silent.
+    /// neither silent nor quiet. A quiet member uses no address, so its claim has not arrived here.
     pub fn is_responsive_member_mac(&self, vip: VipId, mac: Mac, now: Time) -> bool {
-        self.advertising_vip(vip)
-            .any(|other| other.vip.mac == mac && other.member.is_responsive(now))
+        self.advertising_vip(vip).any(|other| {
+            other.vip.mac == mac && other.member.is_responsive(now) && !other.member.is_quiet()
+        })
     }
 
     /// The alive members that exchange unicast advertisements with `member` in both directions, by
@@ -718,6 +769,8 @@ impl Members {
 
     /// The highest packet loss from any member to this node, per mille. Right after the start it is
     /// an estimate. If this node has received no member lately, the result is `MAX_LOSS`.
+    ///
+    /// The measurement of a quiet member covers minutes, so it counts only if there is no other.
     pub fn packet_loss(&self, now: Time) -> u32 {
         let recent = self
             .values()
@@ -725,12 +778,13 @@ impl Members {
         let losses = recent.map(|member| {
             (
                 member.losses.has_enough_samples(),
+                !member.is_quiet(),
                 member.losses.per_mille(),
             )
         });
         losses
             .max()
-            .map_or(MAX_LOSS, |(_, loss)| loss.min(MAX_LOSS))
+            .map_or(MAX_LOSS, |(_, _, loss)| loss.min(MAX_LOSS))
     }
 
     /// Whether the cluster has a running node that this node hasn't received yet. Members list the
@@ -809,10 +863,36 @@ impl Member {
             .map(|at| &vips[at])
     }
 
-    /// Whether the member has been silent long enough that another node may have taken over its
-    /// VIPs. Call this before its new advertisement is stored.
-    pub fn is_returning_after_silence(&self, now: Time) -> bool {
-        now.since(self.last_seen_at) >= self.advertisement.interval * RETURNING_INTERVALS
+    /// Whether the member is a backup at rest, which advertises only once a second (R25 of
+    /// `PROTOCOL.md`).
+    pub fn is_quiet(&self) -> bool {
+        self.queries.is_some()
+    }
+
+    /// Whether the member is quiet, and has not just answered a query. So it may have died a
+    /// second ago.
+    pub fn needs_query(&self, now: Time) -> bool {
+        self.queries.is_some_and(|one| !one.are_answered(now))
+    }
+
+    /// The member's interval, if it is a backup and that is longer than the `configured` one.
+    fn longer_interval(&self, configured: Duration) -> Option<Duration> {
+        let interval = self.advertisement.interval;
+        (interval > configured && quiet::may_sender_be_quiet(&self.advertisement))
+            .then_some(interval)
+    }
+
+    /// Whether the member has been cut off long enough that another node may have taken over its
+    /// VIPs, or it those of another. Call this before its `new` advertisement is stored.
+    pub fn is_returning_after_silence(&self, new: &Advertisement, now: Time) -> bool {
+        let silence = now.since(self.last_seen_at);
+        if self.is_quiet() {
+            // A quiet member that holds a VIP has claimed it, and that has not arrived.
+            silence >= silence_until_suspect(QUIET_INTERVAL)
+                || new.has_vip_in_state(VipState::Active)
+        } else {
+            silence >= self.advertisement.interval * RETURNING_INTERVALS
+        }
     }
 
     /// When the member last received an advertisement from `other`.
@@ -859,9 +939,15 @@ impl Member {
 
     fn record_arrival(&mut self, at: Time) {
         self.last_seen_at = self.last_seen_at.max(at);
-        self.suspect_at = self.last_seen_at + silence_until_suspect(self.advertisement.interval);
-        self.unresponsive_at =
-            self.last_seen_at + self.advertisement.interval * RESPONSIVE_INTERVALS;
+        let (at, interval) = (self.last_seen_at, self.advertisement.interval);
+        if let Some(queries) = &mut self.queries {
+            queries.record_arrival(at);
+            self.suspect_at = queries.suspect_at();
+            self.unresponsive_at = at + quiet::UNRESPONSIVE;
+        } else {
+            self.suspect_at = at + silence_until_suspect(interval);
+            self.unresponsive_at = at + interval * RESPONSIVE_INTERVALS;
+        }
     }
 
     /// Whether the member's daemon is known to have failed: since its last advertisement, its guard
@@ -895,8 +981,11 @@ impl Member {
 
     /// When the member counts as dead if it stays silent.
     fn dead_at(&self) -> Time {
-        self.unresponsive_at
-            .max(self.last_seen_at + self.advertisement.hang_timeout)
+        let earliest = match self.queries {
+            Some(_) => self.last_seen_at + quiet::DEAD,
+            None => self.unresponsive_at,
+        };
+        earliest.max(self.last_seen_at + self.advertisement.hang_timeout)
     }
 
     /// When the member becomes suspect, unresponsive and dead if it stays silent.

@@ -22,10 +22,12 @@ use strum::{IntoStaticStr, VariantArray};
 pub enum MemberState {
     /// The member's last advertisement arrived within one and a half of its intervals.
     Alive,
-    /// The member has been silent for more than one and a half of its intervals.
+    /// The member has been silent for more than one and a half of its intervals, or is quiet and
+    /// has not answered a query in time.
     Suspect,
     /// The member has been silent for its `hang_timeout` and for four of its advertisement
-    /// intervals, or its guard process has resigned from VIPs on behalf of the failed daemon.
+    /// intervals (2.9 s if it is quiet), or its guard process has resigned from VIPs on behalf of the
+    /// failed daemon.
     Dead,
     /// The member has announced that it is leaving.
     Left,

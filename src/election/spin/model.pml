@@ -142,7 +142,8 @@ active [3] proctype daemon() {
     byte me = _pid % 3, left = (_pid + 1) % 3, right = (_pid + 2) % 3;
     do
     :: atomic { my.unsent -> my.unsent = false; broadcast(my.state) }
-    /* A backup's periodic advertisement can end a wait early, so P2 has to survive it. */
+    /* A backup's periodic advertisement can end a wait early, so P2 has to survive it, and an answer to a
+       query (R26). No promise may need one, because a quiet backup omits it (R25). */
     :: atomic { in(Backup) && PROMISE == P2 -> broadcast(Backup) }
     /* R2 */
     :: d_step { may_claim(me) && has_slot -> begin_attempt() }
@@ -162,7 +163,8 @@ active [3] proctype daemon() {
     /* R8: the hold has expired. R9: a conflict. R10: a planned move. */
     :: d_step { in(Holding) && (!my.fence || with(R9) && (yields_to(left) || yields_to(right))) -> release() }
     :: d_step { in(Holding) && fault; release() }
-    /* R11. Only P4 names a successor: the other searches already let any node claim first. */
+    /* R11. Only P4 names a successor: the other searches already let any node claim first.
+       The successor can be down, because it can crash after its answer (R26). */
     :: atomic { in(Releasing) && (!my.added || !with(R11)) -> my.order = 0; step_back();
          if :: PROMISE == P4 -> successor = left :: PROMISE == P4 -> successor = right :: skip fi }
     :: request_vote(0)

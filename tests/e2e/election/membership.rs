@@ -18,6 +18,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(after_a_restart_of_all_nodes_they_meet_although_their_seed_is_dead).long(),
     test_fn!(forget_removes_a_dead_node_everywhere_and_refuses_all_others),
     test_fn!(a_stopped_node_has_left_and_is_not_dead),
+    test_fn!(a_backup_at_rest_is_quiet_and_its_death_is_noticed),
     test_fn!(the_younger_of_two_nodes_with_the_same_name_stops).long(),
 ];
 
@@ -83,6 +84,30 @@ fn drop_gossip(node: &Node) -> Result<(), LabError> {
     let table = "add table inet no_gossip; add chain inet no_gossip input { type filter hook input priority 0; }; \
                  add rule inet no_gossip input udp dport 7780 @th,80,8 4 drop";
     node.machine().command("nft").arg(table).succeed().map(drop)
+}
+
+fn a_backup_at_rest_is_quiet_and_its_death_is_noticed(sandbox: Sandbox) -> Outcome {
+    let cluster = start_first(2, by_one_seed(sandbox, 2))?;
+    cluster.await_holder("ha1", WAIT_TIMEOUT)?;
+    let (holder, backup) = (cluster.node("ha1")?, cluster.node("ha2")?);
+    let received = |node| {
+        let labels = ["channel=\"advertisement\"", "direction=\"in\""];
+        sum(node, "chinthe_peer_messages_total", &labels).unwrap_or(f64::NAN)
+    };
+    // The counts since which the holder has received five advertisements at most.
+    let mut since = (received(holder), received(backup));
+    let what = "30 advertisements of the holder with five of the backup at most";
+    cluster.lab.wait_for(what, WAIT_TIMEOUT, || {
+        let now = (received(holder), received(backup));
+        let is_quiet = now.0 - since.0 <= 5.0;
+        if !is_quiet {
+            since = now;
+        }
+        is_quiet && now.1 - since.1 >= 30.0
+    })?;
+    assert_eq!(members(holder)["ha2"], "alive");
+    backup.power_off()?;
+    Ok(await_state(&cluster.lab, holder, "ha2", "dead")?)
 }
 
 fn a_node_joins_through_another_member_while_the_seed_is_dead(sandbox: Sandbox) -> Outcome {

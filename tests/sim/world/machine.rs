@@ -60,6 +60,8 @@ pub(crate) struct Common {
     pub(crate) majority: bool,
     /// With more other nodes than this, some nodes advertise less often.
     pub(crate) crowd: usize,
+    /// Each node has another version, so no backup is quiet.
+    pub(crate) versions_differ: bool,
     /// The nodes know only the first one from their configuration, and the first one knows none.
     pub(crate) one_seed: bool,
     /// The guards report whether they reach other machines on the VIPs' network.
@@ -130,6 +132,7 @@ impl Common {
             preempt_delay: Duration::ZERO,
             witness: None,
             crowd: usize::MAX,
+            versions_differ: false,
             one_seed: false,
             gossip: None,
             kept_override_ends: 500,
@@ -499,7 +502,11 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
         me: member(index),
         name: node_name(index),
         address: address(index),
-        version: String::new(),
+        version: if common.versions_differ {
+            index.to_string()
+        } else {
+            String::new()
+        },
         kept_override_ends: common.kept_override_ends,
         sync_timeout: if common.gossip.is_some() {
             SYNC_TIMEOUT
