@@ -44,7 +44,7 @@ use crate::path_check_plan::PathCheckPlan;
 use crate::path_checks::PathCheckResults;
 use crate::policy::SuccessionOrder;
 use crate::services::{ObservedBackends, Services};
-use crate::vip::{Holders, Surroundings, VipInstance, Vips};
+use crate::vip::{Holders, Surroundings, VipInput, VipInstance, Vips};
 use crate::waiting_clients::PeerConnectionLists;
 use chinthe_election::members::{Member, Members, Roster};
 use chinthe_election::quorum::Quorum;
@@ -126,7 +126,7 @@ impl Core {
     /// Stores an input in the part of the core that it concerns. Most consequences wait for
     /// [`decide`](Self::decide). `now` must not be earlier than in the previous call.
     pub fn record(&mut self, input: Input, now: Time) {
-        self.has_news = true;
+        self.has_news |= !self.confirms_renewal(&input);
         let Self { node, effects, .. } = self;
         match input {
             Input::Peer(input) => self.exchange(now).record(input),
@@ -175,6 +175,15 @@ impl Core {
                 self.vips.record_pause(late, &node.context(now));
             }
         }
+    }
+
+    /// Whether an input only moves the end of a hold into the future, and so needs no decision.
+    fn confirms_renewal(&self, input: &Input) -> bool {
+        let Input::Vip(id, VipInput::Held { until }) = input else {
+            return false;
+        };
+        let end = self.vips.get(*id).and_then(VipInstance::hold_expires_at);
+        end.is_some_and(|end| end <= *until)
     }
 
     fn record_guard_input(&mut self, input: GuardInput, now: Time) {

@@ -105,6 +105,7 @@ struct ReadySockets {
     inbox: bool,
     peers: bool,
     guard: bool,
+    forwarder: bool,
 }
 
 /// Why the control loop has ended.
@@ -295,7 +296,7 @@ impl Driver {
     }
 
     fn wait_for_sockets(&self, timeout: Duration) -> ReadySockets {
-        let [inbox, peers, guard, _] = sockets::wait(
+        let [inbox, peers, guard, forwarder] = sockets::wait(
             [
                 &mut iter::once(self.inbox.as_fd()),
                 &mut self.network.peers.sockets(),
@@ -308,11 +309,24 @@ impl Driver {
             inbox,
             peers,
             guard,
+            forwarder,
         }
     }
 
-    fn wait_for_input(&self, deadline: Time) {
-        self.wait_for_sockets(deadline.since(clock::now()));
+    /// Waits until a round is needed. The guard's confirmation of a renewed hold needs none, and
+    /// would double the rounds of a holder at rest.
+    fn wait_for_input(&mut self, deadline: Time) {
+        loop {
+            let ready = self.wait_for_sockets(deadline.since(clock::now()));
+            let is_only_guard = ready.guard && !(ready.inbox || ready.peers || ready.forwarder);
+            if !is_only_guard || !self.read_guard_reports() {
+                break;
+            }
+            let now = clock::now();
+            if now >= self.core.next_deadline(now) {
+                break;
+            }
+        }
         let now = clock::now();
         if now >= deadline {
             self.report.measure_lateness(now.since(deadline));
@@ -353,12 +367,16 @@ impl Driver {
         }
     }
 
-    fn read_guard_reports(&mut self) {
+    /// Returns whether the guard still runs, and has only confirmed holds.
+    fn read_guard_reports(&mut self) -> bool {
+        let mut has_only_holds = true;
         for _ in 0..READ_LIMIT {
             let reports = self.guard.receive_reports();
             if reports.is_empty() {
-                return;
+                return has_only_holds && self.guard.socket().is_some();
             }
+            has_only_holds &= (reports.iter())
+                .all(|report| matches!(report, Report::Vip(_, VipReport::Held { .. })));
             let mut inputs = Vec::new();
             let mut announcements = Vec::new();
             for report in reports {
@@ -402,6 +420,7 @@ impl Driver {
                 }
             }
         }
+        false
     }
 
     fn update_own_address(&mut self) {
