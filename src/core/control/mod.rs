@@ -17,6 +17,7 @@ mod input;
 pub mod notify;
 mod observation;
 mod receive;
+mod rest;
 pub mod round;
 mod saved;
 pub mod supervisor;
@@ -44,7 +45,7 @@ use crate::path_check_plan::PathCheckPlan;
 use crate::path_checks::PathCheckResults;
 use crate::policy::SuccessionOrder;
 use crate::services::{ObservedBackends, Services};
-use crate::vip::{Holders, Surroundings, VipInstance, Vips};
+use crate::vip::{Holders, Surroundings, VipInput, VipInstance, Vips};
 use crate::waiting_clients::PeerConnectionLists;
 use chinthe_election::members::{Member, Members, Roster};
 use chinthe_election::quorum::Quorum;
@@ -126,7 +127,7 @@ impl Core {
     /// Stores an input in the part of the core that it concerns. Most consequences wait for
     /// [`decide`](Self::decide). `now` must not be earlier than in the previous call.
     pub fn record(&mut self, input: Input, now: Time) {
-        self.has_news = true;
+        self.has_news |= !self.confirms_renewal(&input);
         let Self { node, effects, .. } = self;
         match input {
             Input::Peer(input) => self.exchange(now).record(input),
@@ -176,6 +177,15 @@ impl Core {
                 self.vips.record_pause(late, &node.context(now));
             }
         }
+    }
+
+    /// Whether an input only moves the end of a hold into the future, and so needs no decision.
+    fn confirms_renewal(&self, input: &Input) -> bool {
+        let Input::Vip(id, VipInput::Held { until }) = input else {
+            return false;
+        };
+        let end = self.vips.get(*id).and_then(VipInstance::hold_expires_at);
+        end.is_some_and(|end| end <= *until)
     }
 
     fn record_guard_input(&mut self, input: GuardInput, now: Time) {
@@ -342,6 +352,7 @@ impl Core {
             self.vips.deadline(),
             self.node.next_deadline_for_all_vips(self.decided_at),
             self.node.readiness.deadline(),
+            self.node.members.next_query_at(),
             self.overrides.deadline(),
             self.waiting_clients.deadline,
             self.limits.deadline(),
@@ -370,7 +381,7 @@ impl Core {
         Observation {
             node: node.observe(),
             cluster: node.observe_cluster(now),
-            vips: vips.observe(&self.node_order(now), &node.context(now)),
+            vips: vips.observe(&self.order_of(|_| true, now), &node.context(now)),
             services: node
                 .services
                 .observe(node.settings.me, node.peers(now), earlier),
@@ -448,7 +459,14 @@ impl Core {
 
     /// A snapshot that ranks the running nodes for each VIP, by their advertisements. It shows
     /// which node could take a VIP over, and whether an operator's move is possible.
+    ///
+    /// It leaves out a quiet member that answers no queries. That one can have died seconds ago.
     pub fn node_order(&self, now: Time) -> SuccessionOrder<'_> {
+        self.order_of(|member| !member.is_quiet() || member.is_alive(now), now)
+    }
+
+    /// The order of this node and of the running members for which `counts` is true.
+    fn order_of(&self, counts: impl Fn(&Member) -> bool, now: Time) -> SuccessionOrder<'_> {
         let mut own = self
             .advertiser
             .current_advertisement(&self.node, &self.vips, now);
@@ -456,6 +474,7 @@ impl Core {
         let others = self
             .members()
             .alive_or_suspect(now)
+            .filter(|(_, member)| counts(member))
             .map(|(id, member)| (id, member.advertisement().clone()));
         let nodes = others.chain([(self.node.settings.me, own)]).collect();
         let addresses = self
