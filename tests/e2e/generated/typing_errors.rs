@@ -336,7 +336,10 @@ fn a_reload_is_refused_exactly_if_it_would_harm_a_client(
 
         fs::write(node.config(), &text)?;
         // To undo what a file has said on purpose can harm clients.
-        let force = (!is_refused).then_some("--force");
+        let pairs = before.iter().zip(&after);
+        let affected = pairs.filter(|(before, after)| before != after).count();
+        let has_intent = !is_refused || affected > harmed.lines().count();
+        let force = has_intent.then_some("--force");
         node.command().arg("reload").args(force).succeed()?;
         assert_eq!(find_servers(node, &clients, &before)?, before);
     }
