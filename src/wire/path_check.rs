@@ -9,7 +9,8 @@ pub const HOP_LIMIT: u8 = 223;
 /// The hop limit of a packet that these rules send to the next node of the ring.
 pub const HOP_LIMIT_TO_NEXT: u8 = 224;
 
-/// The source ports of checks that need one. A forwarded connection keeps its client's port,
+/// The source ports of checks. A check on a busy node can complete its handshake, and the sample of
+/// clients then knows it by its port. A forwarded connection keeps its client's port,
 /// and clients use higher ones. So a check doesn't take the port of a connection whose entry
 /// `conntrack -F` has removed.
 pub const PORTS: std::ops::RangeInclusive<u16> = 24_576..=28_671;

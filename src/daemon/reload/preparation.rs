@@ -140,21 +140,19 @@ fn choose_reload_method(
     let new = configured
         .difference(in_use)
         .filter(|new| !(is_trial && running.would_lose_datagrams_to(new.transport, new.address)));
-    // Whether a listener that the reload closes has a successor on the same port, for example
-    // because a service now listens at one address instead of all.
-    let keeps_port = |closed: &Listener| {
-        configured
-            .iter()
-            .any(|other| other.address.port() == closed.address.port())
+    // Whether a new listener has the port of a running one, for example because a service now listens
+    // at one address instead of all, or the other way round.
+    let shares_port = |new: &Listener| {
+        (in_use.iter()).any(|running| running.address.port() == new.address.port())
     };
     let method = match new
         .map(|new| Ok((*new, new.open(&config.proxy, launcher, !is_trial)?)))
         .collect::<Result<_, Failure>>()
     {
         // The old listener still occupies the port, and only sockets of the same user can share a
-        // port. A new daemon can open the successor, because it does so before it changes its user,
+        // port. A new daemon can open the new one, because it does so before it changes its user,
         // as this daemon did for the old listener.
-        Err(_) if in_use.difference(&configured).any(keeps_port) => ReloadMethod::NewDaemon,
+        Err(_) if configured.difference(in_use).any(shares_port) => ReloadMethod::NewDaemon,
         opened => ReloadMethod::InPlace(opened?),
     };
     Ok(PreparedReload {

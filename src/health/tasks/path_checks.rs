@@ -258,20 +258,18 @@ impl PathCheck {
             SocketAddr::V4(_) => socket.set_ttl_v4(hop_limit.into())?,
             SocketAddr::V6(_) => socket.set_unicast_hops_v6(hop_limit.into())?,
         }
-        if source != PathSource::Any || !self.backends.is_empty() {
-            let ip = source
-                .address()
-                .unwrap_or(chinthe_wire::any_address(address.ip()));
-            let bind = |port| socket.bind(&SocketAddr::new(ip, port).into());
-            let first = if let PathSource::Own(own, _) = source {
-                own.port()
-            } else {
-                next_port()
-            };
-            bind(first)
-                .or_else(|_| bind(next_port()))
-                .or_else(|_| bind(0))?;
-        }
+        let ip = source
+            .address()
+            .unwrap_or(chinthe_wire::any_address(address.ip()));
+        let bind = |port| socket.bind(&SocketAddr::new(ip, port).into());
+        let first = if let PathSource::Own(own, _) = source {
+            own.port()
+        } else {
+            next_port()
+        };
+        bind(first)
+            .or_else(|_| bind(next_port()))
+            .or_else(|_| bind(0))?;
         Ok(socket)
     }
 

@@ -727,7 +727,9 @@ impl ReplicatedConnections {
         self.remove_from_table(known.connection.key());
         self.open.insert(known.connection.key(), known);
         self.counters_mut(&known.connection).open += 1;
-        if self.frontends.contains(&known.connection.frontend) {
+        let may_be_check =
+            chinthe_wire::path_check::PORTS.contains(&known.connection.key().client.port());
+        if self.frontends.contains(&known.connection.frontend) && !may_be_check {
             add_to_sample(&mut self.sample, known.connection.key());
         }
     }

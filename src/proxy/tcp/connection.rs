@@ -34,6 +34,7 @@ use crate::socket::token::EventSource;
 use crate::socket::{connect, side};
 use chinthe_config::{RequestedName, SampledClient, Transport};
 use chinthe_model::{BackendId, PoolTarget, Time};
+use chinthe_wire::path_check;
 use chinthe_wire::proxy_header::{self, Header};
 
 /// A client's connection and, once there is one, the connection to its backend.
@@ -205,7 +206,9 @@ impl Connection {
             Ok(None)
         } else {
             let permit = context.take_permit(service, sender.ip(), None);
-            context.sample(&permit, || direct_client(&client, sender));
+            if !path_check::PORTS.contains(&sender.port()) {
+                context.sample(&permit, || direct_client(&client, sender));
+            }
             permit
         };
         let origin = match permit {

@@ -215,6 +215,10 @@ fn no_client_fails_while_pipelines_an_operator_and_fail2ban_share_a_cluster(
             fail2ban.log_failure("short", BANNED)?;
         }
         assert!(!is_banned_client_served(lab)?);
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the actors take steps for a fixed time"
+        )]
         thread::sleep(Duration::from_millis(50));
     }
 
