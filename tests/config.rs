@@ -80,6 +80,31 @@ fn with(from: &str, to: &str) -> String {
 }
 
 #[test]
+fn a_single_writer_excludes_all_that_is_not_one_server_behind_the_proxy() {
+    let file = |service: &str, backend: &str| {
+        format!(
+            "{GOOD}[[service]]\nname = 'db'\nlisten = ['0.0.0.0:5432']\n{service}\n\
+             backend = [{{ name = 'a', address = '192.0.2.11:5432' }}, {{ name = 'b', {backend} }}]\n"
+        )
+    };
+    let host = "address = 'db.example.net:5432'";
+    valid(&file("balance = 'single'\nrejoin = true", host));
+    assert!(errors(&file("rejoin = true", host)).contains("`rejoin` needs"));
+    for (service, backend, excluded) in [
+        ("protocol = 'udp'", host, "`protocol"),
+        ("forward = 'kernel'", host, "`forward"),
+        ("", "address = '192.0.2.12:1', backup = true", "`backup`"),
+        ("", "addresses = ['192.0.2.12:1']", "`addresses`"),
+        ("", "register = { from = ['192.0.2.0/24'] }", "`register`"),
+        ("", "address = '_db._tcp.example.net'", "SRV"),
+    ] {
+        let found = errors(&file(&format!("balance = 'single'\n{service}"), backend));
+        let expected = format!("`balance = \"single\"` excludes {excluded}");
+        assert!(found.contains(&expected), "{found}");
+    }
+}
+
+#[test]
 fn a_valid_file_has_no_errors_and_no_warnings() {
     assert_eq!(lints(GOOD), "");
 }

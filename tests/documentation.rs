@@ -454,6 +454,7 @@ fn example_scrape() -> String {
             backends: vec![Backend {
                 endpoints: vec![Endpoint::default()],
                 has_other_role: true,
+                is_writer: Some(true),
                 connections_limit: Some(1),
                 connections_limit_used: Some(0),
                 ..Backend::default()

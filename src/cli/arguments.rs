@@ -236,6 +236,16 @@ Exit status: 0 done; 1 refused, or a node has not confirmed the change.
 Examples:
   chinthe remove app/pool/10.0.1.7:8080 --wait")]
     Remove(AddressArguments),
+    /// Make a backend the writer of a service with `balance = "single"`
+    #[command(after_help = "\
+All nodes reset their connections to the old writer, and then send all clients to this backend. New clients wait meanwhile. \
+The backend has to be up and in service. It is no longer stale afterwards. chinthe doesn't promote a database: do that first.
+
+Exit status: 0 all nodes use the backend; 1 refused, or a node has not confirmed the change.
+
+Examples:
+  chinthe switch db/db2 --reason 'upgrade of db1'")]
+    Switch(SwitchArguments),
     /// Move a VIP to another node
     #[command(
         override_usage = "chinthe move [OPTIONS] <VIP> <NODE>\n       chinthe move [OPTIONS] <VIP> --home",
@@ -678,6 +688,21 @@ impl WeightArguments {
         let pairs: Result<_, _> = pairs.collect();
         pairs.unwrap_or_else(|error| clap::Error::raw(ErrorKind::InvalidValue, error).exit())
     }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct SwitchArguments {
+    /// The next writer
+    #[arg(value_name = "SERVICE/BACKEND")]
+    pub(super) backend: String,
+    /// Why you make the change; the event has it
+    #[arg(long, value_name = "TEXT")]
+    pub(super) reason: Option<String>,
+    /// Print the reply as JSON, and all other text to standard error
+    #[arg(long)]
+    pub(super) json: bool,
+    #[command(flatten)]
+    pub(super) node: TargetArguments,
 }
 
 #[derive(Debug, Args)]

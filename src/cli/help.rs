@@ -19,7 +19,9 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Move traffic, for example for maintenance",
-        &["drain", "maint", "ready", "weight", "add", "remove", "move"],
+        &[
+            "drain", "maint", "ready", "weight", "add", "remove", "switch", "move",
+        ],
     ),
     (
         "Change the cluster",

@@ -117,6 +117,7 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Weight(arguments) => overrides::set_weight(&arguments)?,
         Command::Add(arguments) => overrides::register(true, &arguments)?,
         Command::Remove(arguments) => overrides::register(false, &arguments)?,
+        Command::Switch(arguments) => overrides::switch(&arguments)?,
         Command::Token(arguments) => token::run(&arguments)?,
         Command::Move(arguments) => overrides::move_vip(&arguments)?,
         Command::Upgrade { if_new, node } => reload::upgrade(&node, if_new)?,

@@ -1,12 +1,12 @@
-//! `chinthe drain`, `maint`, `ready`, `weight`, `add`, `remove`, `move`, `block` and `unblock`: set operator
-//! overrides.
+//! `chinthe drain`, `maint`, `ready`, `weight`, `add`, `remove`, `switch`, `move`, `block` and `unblock`:
+//! set operator overrides.
 
 use std::time::Duration;
 
 use super::admin_target;
 use super::arguments::{
     AddressArguments, BlockArguments, DrainArguments, MoveArguments, OverrideArguments,
-    ReadyArguments, StateArguments, WeightArguments,
+    ReadyArguments, StateArguments, SwitchArguments, WeightArguments,
 };
 use super::servers::{
     wait_until_unused, wait_until_up, warn_of_addresses_out_of_service, warn_of_last_backend,
@@ -152,6 +152,22 @@ pub(super) fn register(is_added: bool, arguments: &AddressArguments) -> Result<(
         wait_until_unused
     };
     wait(&server, name, &status, text_output(arguments.json))
+}
+
+pub(super) fn switch(arguments: &SwitchArguments) -> Result<(), ErrorReport> {
+    let Ok(target @ OverrideTarget::Backend { .. }) = parse_backend(&arguments.backend) else {
+        return Err(Failure::new(
+            format!("`{}` is not `SERVICE/BACKEND`", arguments.backend),
+            "name the next writer with its service, such as `db/db2`",
+        )
+        .into());
+    };
+    let server = admin_target::target_with_token(&arguments.node)?;
+    let request = OverrideRequest {
+        reason: reason(arguments.reason.as_deref())?,
+        ..OverrideRequest::new(target, OverrideSetting::Writer(true))
+    };
+    send(&server, &request, arguments.json).map(drop)
 }
 
 /// With `--json`, standard output has only the JSON.

@@ -350,7 +350,7 @@ settings! {
     ADMIN_TOKEN_SHA256: String = "admin.token.sha256", Kind::Text, Required("\"4f1c0b6a9d2e8735c1a0f6b3d8e2947a5c3b1e0f9d8a7c6b5e4f3a2d1c0b9e8f\""), Reload,
         "The SHA-256 hash of the token's text, in hexadecimal.";
     ADMIN_TOKEN_MAY: Vec<Right> = "admin.token.may", Kind::NonEmpty(&Kind::Word(Right::WORDS)), Required("[\"backends\"]"), Reload,
-        "Its rights. read: clients, connections, and the addresses and outputs in status and events. register: add and remove. backends: drain, maint, ready and weight of backends. block: block and unblock. nodes: drain, maint and ready of nodes, and move. all: everything, also reload, upgrade and `--force`.";
+        "Its rights. read: clients, connections, and the addresses and outputs in status and events. register: add and remove. backends: drain, maint, ready and weight of backends, and switch. block: block and unblock. nodes: drain, maint and ready of nodes, and move. all: everything, also reload, upgrade and `--force`.";
     ADMIN_TOKEN_SERVICES: Vec<String> = "admin.token.services", Kind::NonEmpty(&Kind::Name), Commented("[\"myweb\"]"), Reload,
         "Limits all rights but \"nodes\" and \"all\" to these services. Default: all services.";
 
@@ -514,7 +514,9 @@ settings! {
     SERVICE_FORWARD: Forward = "service.forward", Kind::Word(Forward::WORDS), Default("\"proxy\""), Reload,
         "Who forwards the connections. proxy: chinthe's own proxy. kernel: the kernel, only for TCP. Then connections through a virtual IP continue when a node dies, and backends see the virtual IP as their client. A change ends the service's open connections.";
     SERVICE_BALANCE: Balance = "service.balance", Kind::Word(Balance::WORDS), Default("\"roundrobin\""), Reload,
-        "How connections are distributed. roundrobin: in turn, by weight. leastconn: to the backend with the fewest open connections for its weight, with those on nodes that get no new clients; each address of a backend's host name counts separately. source: those of one client address to the same backend, on every node. first: to the first backend in the file that is up and has not reached its `max_connections`, also if it has just refused a connection. random: to the less busy one of two random backends.";
+        "How connections are distributed. roundrobin: in turn, by weight. leastconn: to the backend with the fewest open connections for its weight, with those on nodes that get no new clients; each address of a backend's host name counts separately. source: those of one client address to the same backend, on every node. first: to the first backend in the file that is up and has not reached its `max_connections`, also if it has just refused a connection. random: to the less busy one of two random backends. single: all nodes send all clients to one server, the writer, until it is down for most nodes, enters maintenance or leaves the file, or until `chinthe switch`.";
+    SERVICE_REJOIN: bool = "service.rejoin", Kind::Flag, Default("false"), Reload,
+        "With `balance = \"single\"`: a writer that has failed and was replaced may be chosen again without `chinthe ready`. For servers that catch up by themselves, as in Galera. Its return alone changes nothing.";
     SERVICE_MAX_CONNECTIONS: Option<usize> = "service.max_connections", CONNECTIONS, Commented("10000"), Reload,
         "The number of client connections of this service that may be open on a node at the same time. Further clients wait.";
     SERVICE_MAX_CONNECTIONS_PER_SOURCE: Option<usize> = "service.max_connections_per_source", CONNECTIONS, Commented("100"), Reload,
@@ -526,7 +528,7 @@ settings! {
     SERVICE_WHEN_BACKEND_DOWN: OpenConnections = "service.when_backend_down", Kind::Word(OpenConnections::WORDS), Default("\"keep\""), Reload,
         "What happens to open connections when their backend goes down or into maintenance, or when a reload or a DNS lookup removes its address. keep: they continue as long as they can. close: they are closed, for databases whose primary changes.";
     SERVICE_WHEN_BACKEND_RETURNS: OpenConnections = "service.when_backend_returns", Kind::Word(OpenConnections::WORDS), Default("\"keep\""), Reload,
-        "What happens to open connections to a `backup` server when a backend that is preferred to it is up again. keep: they continue. close: they are closed, so that a database has one writer.";
+        "What happens to open connections to a `backup` server when a backend that is preferred to it is up again. keep: they continue. close: they are closed. For a database with one writer, use `balance = \"single\"`.";
     SERVICE_ALLOW: Vec<IpNet> = "service.allow", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.0/8\", \"192.0.2.7\"]"), Reload,
         "The addresses and networks of the clients that are served. Others are refused. Default: all clients.";
     SERVICE_DENY: Vec<IpNet> = "service.deny", Kind::NonEmpty(&Kind::Network), Commented("[\"10.9.0.0/16\"]"), Reload,

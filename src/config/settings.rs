@@ -44,6 +44,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
             .collect(),
         drain_timeout: service.drain_timeout,
         balance: service.balance,
+        rejoins: service.rejoin,
         min_backends: service.min_backends,
         is_udp: service.transport == Transport::Udp,
         closes_when_backend_down: service.close_when_backend_down,

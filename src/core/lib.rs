@@ -28,6 +28,7 @@
 //! | `path_check_plan` | which path checks this node runs, and how often |
 //! | `waiting_clients` | the resets for the clients of a dead node |
 //! | `overrides` | when the operators' overrides apply, and when one ends |
+//! | `writer` | the one server that gets all clients with `balance = "single"` (`writer/WRITER.md`) |
 //! | `forwarder_watchdog` | when a forwarder without heartbeats counts as hung |
 //! | `control` | [`Core`], the steps of a round, the supervision of the guard, `notify`, the state for a new daemon |
 
@@ -55,6 +56,8 @@ mod waiting_clients;
 
 mod overrides;
 
+mod writer;
+
 pub mod forwarder_watchdog;
 
 mod control;
@@ -65,15 +68,17 @@ pub use self::control::{
 };
 pub use self::local::{ClusterObservation, NodeInput, NodeObservation};
 pub use self::model::*;
-pub use self::output::{Claimant, DrainLimit, Output};
+pub use self::output::{Claimant, DrainLimit, Output, WriterChange};
 pub use self::overrides::{OverrideObservation, RestoredOverrides};
 pub use self::path_checks::{PathInput, PathObservation};
 pub use self::policy::{MoveRefusal, Shortage, SuccessionOrder};
 pub use self::services::{
-    Backend, BackendObservation, CheckObservation, Endpoint, EndpointObservation, Health,
-    HealthInput, MemberVerdicts, ObservedBackends, Service, ServiceObservation, Services,
+    Admission, Backend, BackendObservation, CheckObservation, Endpoint, EndpointObservation,
+    Health, HealthInput, MemberVerdicts, ObservedBackends, Service, ServiceObservation, Services,
+    WriterUse,
 };
 pub use self::vip::{CandidateObservation, Holders, VipInput, VipInstance, VipObservation, Vips};
+pub use self::writer::{BackendClients, WriterInput, WriterPlan};
 pub use chinthe_election::members::{
     Absence, BLOCKED_INTERVALS, ConfiguredNode, Member, MemberObservation, MemberState,
     MemberWithVipEntry, Members, NodeRecord, Roster,

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::model::{
     Advertisement, BackendId, CheckId, ConnectionList, Mac, MemberId, Message, OverrideStamp,
-    OverrideTarget, OverrideValue, Owner, ServiceId, Transition, VerdictChange, VipId,
+    OverrideTarget, OverrideValue, Owner, ServiceId, Transition, VerdictChange, VipId, WriterCause,
 };
 use crate::path_checks;
 use chinthe_election::AttemptFailure;
@@ -74,6 +74,19 @@ pub enum Output {
         backend: Option<BackendId>,
         except: Vec<VipId>,
     },
+    /// Wait until all of the proxy's workers follow the present pool of a service with a writer.
+    /// [`WriterInput::PoolConfirmed`](crate::WriterInput::PoolConfirmed) returns the number `request`.
+    ConfirmPool { service: ServiceId, request: u64 },
+    /// Count this node's connections to each backend of a service with a writer.
+    /// [`WriterInput::ClientsCounted`](crate::WriterInput::ClientsCounted) returns the numbers.
+    CountWriterClients { service: ServiceId },
+    /// This node admits clients to another writer.
+    WriterChanged(WriterChange),
+    /// Two writers have had clients during a partition. `writer` is the name of the one that stays.
+    WritersDiverged {
+        service: ServiceId,
+        writer: Option<String>,
+    },
     /// The health verdict (up, down or unknown) on a backend has changed.
     BackendChanged {
         backend: BackendId,
@@ -126,6 +139,21 @@ pub enum Output {
     AttemptFailed { vip: VipId, failure: AttemptFailure },
     /// A VIP changed its state on this node.
     Transition(Transition),
+}
+
+/// A change of a service's writer. A name is `None` if this node's file lacks that server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WriterChange {
+    /// The service.
+    pub service: ServiceId,
+    /// The name of the former writer.
+    pub from: Option<String>,
+    /// The name of the new one.
+    pub to: Option<String>,
+    /// Why the writer has changed.
+    pub cause: WriterCause,
+    /// The connections that all nodes together have closed.
+    pub closed: u64,
 }
 
 /// What ends the time in which connections continue on a former holder.

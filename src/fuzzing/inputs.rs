@@ -88,6 +88,7 @@ enum InputKind {
     OwnClientStayed,
     OverrideTable,
     Command,
+    Writer,
 }
 
 // Six variants of `Input` stand for the inputs of a part.
@@ -263,6 +264,7 @@ impl Values<'_> {
                 target: self.target(core)?,
                 entry: self.read()?,
             },
+            Kind::Writer => Input::Writer(self.read()?),
             Kind::OverrideTable => Input::OverrideTable {
                 history: self.read()?,
                 stamps: self.read()?,

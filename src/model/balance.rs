@@ -16,6 +16,8 @@ pub enum Balance {
     First,
     /// A client goes to the less loaded one of two random backends.
     Random,
+    /// All clients of all nodes go to one backend, the writer.
+    Single,
 }
 
 /// Each property is an exhaustive `match`, so that a new balancing method doesn't compile until its
@@ -25,7 +27,9 @@ impl Balance {
     pub const fn is_round_robin_cycle(self) -> bool {
         match self {
             Self::RoundRobin => true,
-            Self::LeastConnections | Self::Source | Self::First | Self::Random => false,
+            Self::LeastConnections | Self::Source | Self::First | Self::Random | Self::Single => {
+                false
+            }
         }
     }
 
@@ -33,7 +37,7 @@ impl Balance {
     pub const fn compares_connections(self) -> bool {
         match self {
             Self::LeastConnections | Self::Random => true,
-            Self::RoundRobin | Self::Source | Self::First => false,
+            Self::RoundRobin | Self::Source | Self::First | Self::Single => false,
         }
     }
 
@@ -41,7 +45,11 @@ impl Balance {
     pub const fn needs_client_address(self) -> bool {
         match self {
             Self::Source => true,
-            Self::RoundRobin | Self::LeastConnections | Self::First | Self::Random => false,
+            Self::RoundRobin
+            | Self::LeastConnections
+            | Self::First
+            | Self::Random
+            | Self::Single => false,
         }
     }
 
@@ -51,7 +59,7 @@ impl Balance {
     /// client's connection has just failed.
     pub const fn keeps_backend_until_marked_down(self) -> bool {
         match self {
-            Self::First => true,
+            Self::First | Self::Single => true,
             Self::RoundRobin | Self::LeastConnections | Self::Source | Self::Random => false,
         }
     }

@@ -25,6 +25,7 @@ mod transfers;
 mod transition;
 mod trial;
 mod voters;
+mod writer;
 
 pub use self::balance::*;
 pub use self::client_orders::*;
@@ -46,3 +47,4 @@ pub use self::transfers::*;
 pub use self::transition::*;
 pub use self::trial::*;
 pub use self::voters::*;
+pub use self::writer::*;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Cause, IndicatorId, IndicatorReport, LoadReports, MemberId, PortId, Reason, ServiceId, Verdict,
-    VipId, VipState, Voters,
+    VipId, VipState, Voters, WriterReport,
 };
 
 /// The priority of the node whose own address the VIP is (RFC 9568 section 5.2.4).
@@ -191,6 +191,8 @@ pub struct Extension {
     /// The backends that the sender has lost: their
     /// health checks have failed there for 15 s, while they have passed reliably on another node.
     pub lost_backends: BackendSet,
+    /// The sender's state for each service with a writer.
+    pub writers: Vec<WriterReport>,
 }
 
 impl Extension {
@@ -206,6 +208,7 @@ impl Extension {
             backend_loads: _,
             steady_backends,
             lost_backends,
+            writers: _,
         } = self;
         (
             listeners,

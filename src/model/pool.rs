@@ -95,13 +95,25 @@ impl Pool {
 
     /// The pool of a removed service with `when_backend_down = "close"`. The service may only have
     /// been renamed, so its connections stay at each address that one of the `remaining` pools has.
+    /// They don't stay at a server that a service with a writer has left.
     pub fn of_removed_service(remaining: &Pools) -> Self {
+        let has_writer = |pool: &Self| pool.balance == Balance::Single && pool.closes_lost;
+        let is_left = |address| {
+            let mut with_writer = remaining.values().filter(|pool| has_writer(pool));
+            with_writer.any(|pool| {
+                let mut known = pool.endpoints.range(EndpointId::all_at(address));
+                known.next().is_some() && pool.state_at_address(address) == EndpointState::Lost
+            })
+        };
         let endpoints = remaining.values().flat_map(|pool| &pool.endpoints);
-        let alive = endpoints.filter(|(_, state)| **state != EndpointState::Lost);
+        let alive =
+            endpoints.filter(|(id, state)| **state != EndpointState::Lost && !is_left(id.address));
         Self {
             endpoints: alive.map(|(id, _)| (*id, EndpointState::Alive)).collect(),
             // The name of an unchecked backend may not be resolved yet. Its addresses are not lost.
-            closes_lost: !remaining.values().any(|pool| pool.has_unchecked),
+            closes_lost: !remaining
+                .values()
+                .any(|pool| pool.has_unchecked && !has_writer(pool)),
             ..Self::default()
         }
     }

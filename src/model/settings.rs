@@ -102,6 +102,8 @@ pub struct ServiceSettings {
     pub drain_timeout: Option<Duration>,
     /// How the backends share the clients.
     pub balance: Balance,
+    /// With [`Balance::Single`]: a writer that has failed may be chosen again.
+    pub rejoins: bool,
     /// How many usable servers a command has to leave. `None` is one, if the service has several.
     pub min_backends: Option<usize>,
     /// The service relays UDP datagrams instead of TCP connections.

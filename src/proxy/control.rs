@@ -301,6 +301,19 @@ impl Proxy {
         self.ask_for_counts(|inbox, count| inbox.counts.push((addresses.to_vec(), count)))
     }
 
+    /// Counts the connections that the latest pools of a service have closed. With the result, all workers
+    /// follow these pools.
+    pub fn count_closed_by_pool(&self, service: ServiceId) -> ConnectionCount {
+        let Some(index) = self.service_table().index_of(service) else {
+            return ConnectionCount(Vec::new());
+        };
+        self.ask_for_counts(|inbox, count| {
+            // Nothing else sets it.
+            let call = move |worker: &mut Worker| _ = count.set(worker.take_closed_by_pool(index));
+            inbox.calls.push(Box::new(call));
+        })
+    }
+
     fn ask_for_counts(&self, ask: impl Fn(&mut WorkerInbox, WorkerCount)) -> ConnectionCount {
         let count = |worker: &WorkerHandle| {
             let count = WorkerCount::default();

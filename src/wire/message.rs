@@ -40,6 +40,7 @@ const STEADY_BACKENDS: u16 = 16;
 const LOST_BACKENDS: u16 = 17;
 const WALL_CLOCK_MICROSECONDS: u16 = 19;
 const BACKEND_LOAD_DETAILS: u16 = 20;
+const WRITERS: u16 = 24;
 
 /// The longest name or version in bytes.
 const MAX_TEXT: usize = 63;
@@ -70,6 +71,7 @@ pub fn encode(message: &Message) -> Vec<u8> {
         backend_loads,
         steady_backends,
         lost_backends,
+        writers,
     } = &advertisement.extension;
     add_extension(&mut bytes, LISTENERS, listeners);
     add_extension(&mut bytes, OTHER_ADDRESS, other_address);
@@ -88,6 +90,7 @@ pub fn encode(message: &Message) -> Vec<u8> {
         &advertisement.wall_clock_microseconds,
     );
     add_extension(&mut bytes, BACKEND_LOAD_DETAILS, &load_details);
+    add_extension(&mut bytes, WRITERS, writers);
     bytes
 }
 
@@ -123,6 +126,7 @@ fn read_extensions(mut bytes: &[u8], advertisement: &mut Advertisement) -> Resul
             BACKEND_LOAD_DETAILS => load_details = read(value),
             STEADY_BACKENDS => extension.steady_backends = read(value),
             LOST_BACKENDS => extension.lost_backends = read(value),
+            WRITERS => extension.writers = read(value),
             WALL_CLOCK_MICROSECONDS => advertisement.wall_clock_microseconds = read(value),
             _unknown => {}
         }

@@ -9,7 +9,7 @@ use super::grouped;
 /// A constant: a file or directory below `src` that defines it once, and its name.
 type Constant = (&'static str, &'static str);
 
-const COUNTS: [(&str, Constant); 23] = [
+const COUNTS: [(&str, Constant); 24] = [
     ("nodes, witnesses included", ("config", "MAX_NODES")),
     ("VIPs", ("config", "MAX_VIPS")),
     ("addresses of all VIPs", ("config", "MAX_VIP_ADDRESSES")),
@@ -21,6 +21,10 @@ const COUNTS: [(&str, Constant); 23] = [
         ("config", "MAX_RANGE_PORTS"),
     ),
     ("backends of all services", ("config", "MAX_BACKENDS")),
+    (
+        "services with `balance = \"single\"`",
+        ("model", "MAX_SINGLE_SERVICES"),
+    ),
     (
         "addresses of backends whose `max_connections` or `leastconn` counts for the whole cluster; further ones count on each node alone",
         ("core/limits", "MOST_SHARED"),

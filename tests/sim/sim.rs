@@ -58,3 +58,4 @@ mod sweep;
 mod takeover;
 mod voters;
 mod world;
+mod writers;

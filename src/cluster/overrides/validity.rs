@@ -17,7 +17,7 @@ pub fn is_valid_history(history: &OverrideHistory) -> bool {
 /// Whether an operator could have set this override: the target's names are valid, the value suits that
 /// kind of target, and stamp and texts are in range.
 pub fn is_valid_override(target: &OverrideTarget, entry: &Override) -> bool {
-    use OverrideValue::{Blocked, Holder, Registered, State, Weight};
+    use OverrideValue::{Blocked, Holder, Registered, Stale, State, Weight, Writer};
     let suits_backend = matches!(entry.value, State(_) | Weight(None | Some(..=256)));
     let suits = match target {
         OverrideTarget::Vip { vip } => is_name(vip) && matches!(entry.value, Holder(_)),
@@ -26,6 +26,13 @@ pub fn is_valid_override(target: &OverrideTarget, entry: &Override) -> bool {
             parse_network(&network.to_string()).is_ok_and(|canonical| canonical == *network)
                 && service.as_deref().is_none_or(is_name)
                 && matches!(entry.value, Blocked(_))
+        }
+        OverrideTarget::Writer { service, server } => {
+            is_name(service)
+                && matches!(
+                    (server, entry.value),
+                    (None, Writer(_)) | (Some(_), Stale(_))
+                )
         }
         OverrideTarget::Everywhere { backend } => is_name(backend) && suits_backend,
         OverrideTarget::Backend { service, backend } => {

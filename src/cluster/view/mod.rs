@@ -36,6 +36,8 @@ pub struct ClusterView {
     has_other_directory: bool,
     has_other_overrides: bool,
     has_other_turn: bool,
+    /// The core waits for the turn, to choose a writer.
+    awaits_turn_for_writer: bool,
     /// How many turns this daemon has requested.
     turns: u64,
     started: u64,
@@ -57,6 +59,7 @@ impl ClusterView {
             has_other_directory: true,
             has_other_overrides: true,
             has_other_turn: false,
+            awaits_turn_for_writer: false,
             turns: 0,
             started: wall_clock,
             is_synced: false,
@@ -99,7 +102,31 @@ impl ClusterView {
             inputs = self.read_values(core, now, wall_clock);
         }
         inputs.extend(self.detect_first_sync(core, now));
+        inputs.extend(self.choose_writer(core, now, wall_clock));
         inputs
+    }
+
+    /// The core's choice of a writer spreads as an operator's command does.
+    fn choose_writer(&mut self, core: &Core, now: Time, wall_clock: u64) -> Vec<Input> {
+        let was_waiting = std::mem::take(&mut self.awaits_turn_for_writer);
+        let entries = match core.plan_writer(now, wall_clock) {
+            Some(plan) if plan.entries.is_empty() || plan.needs_turn && !self.has_turn() => {
+                self.awaits_turn_for_writer = true;
+                self.request_turn(core);
+                return Vec::new();
+            }
+            Some(plan) => plan.entries,
+            None => Vec::new(),
+        };
+        if let Some((_, last)) = entries.last() {
+            self.record_command(last.stamp);
+        }
+        // An operator's command that still waits requests the turn again.
+        if was_waiting {
+            self.end_turn();
+        }
+        let command = |(target, entry)| Input::Command { target, entry };
+        entries.into_iter().map(command).collect()
     }
 
     fn read_values(&mut self, core: &Core, now: Time, wall_clock: u64) -> Vec<Input> {
@@ -187,9 +214,12 @@ impl ClusterView {
         self.state.turn.is_some() && self.state.turn == self.agreement.turn
     }
 
-    /// Ends the turn or the wait for it. Its commands have to be [recorded](Self::record_command) before.
+    /// Ends the turn or the wait for it, unless the core needs it too. Its
+    /// commands have to be [recorded](Self::record_command) before.
     pub fn end_turn(&mut self) {
-        self.has_other_turn |= self.state.turn.take().is_some();
+        if !self.awaits_turn_for_writer {
+            self.has_other_turn |= self.state.turn.take().is_some();
+        }
     }
 
     /// Whether the next state has other overrides, which the proxy has to apply before.

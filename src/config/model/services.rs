@@ -42,6 +42,8 @@ pub struct Service {
     pub forward: Forward,
     /// How connections are distributed.
     pub balance: Balance,
+    /// Whether a writer that has failed may be chosen again.
+    pub rejoin: bool,
     /// Open client connections; `None` for no limit of its own.
     pub max_connections: Option<usize>,
     /// Open connections of one client; `None` for no limit.

@@ -46,7 +46,7 @@ words! {
     VrrpMode: "multicast" => Multicast, "unicast" => Unicast;
     Transport: "tcp" => Tcp, "udp" => Udp;
     Forward: "proxy" => Proxy, "kernel" => Kernel;
-    Balance: "roundrobin" => RoundRobin, "leastconn" => LeastConnections, "source" => Source, "first" => First, "random" => Random;
+    Balance: "roundrobin" => RoundRobin, "leastconn" => LeastConnections, "source" => Source, "first" => First, "random" => Random, "single" => Single;
     OpenConnections: "keep" => Keep, "close" => Close;
     ProxyHeader: "v1" => V1, "v2" => V2;
     ConnectionLog: "none" => None, "connections" => Connections, "tcplog" => Tcplog;

@@ -12,6 +12,7 @@ use super::lookups::enabled_services;
 use super::server_names::{check_shared_addresses, lint_hidden_services, route_by_names};
 use super::services::{check_forwarding, service, unique_listeners};
 use super::shared_ports::share_ports;
+use super::single::check_single;
 use super::spreading::resolve_spreading;
 use super::unique::{Unique, unique_names};
 use super::values;
@@ -71,6 +72,7 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     check_services_of_tokens(file, findings);
     let cluster = cluster(file.section(key::CLUSTER), &vips, findings);
     check_forwarding(file, &cluster, findings);
+    check_single(file, findings);
     share_ports(
         &mut services,
         enabled_services(file),

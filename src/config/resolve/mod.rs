@@ -12,6 +12,7 @@ mod routes;
 mod server_names;
 mod services;
 mod shared_ports;
+mod single;
 mod spreading;
 mod steps;
 mod unique;

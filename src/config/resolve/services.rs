@@ -37,6 +37,7 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         transport: section.get(key::SERVICE_PROTOCOL),
         forward: forward(section),
         balance: section.get(key::SERVICE_BALANCE),
+        rejoin: section.get(key::SERVICE_REJOIN),
         max_connections: section.get(key::SERVICE_MAX_CONNECTIONS),
         max_connections_per_source: section.get(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE),
         max_rate_per_source: section.get(key::SERVICE_MAX_RATE_PER_SOURCE),

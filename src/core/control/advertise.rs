@@ -335,6 +335,7 @@ impl Advertiser {
                 unsteady_services: node.results.services_with_recent_check_failures(),
                 steady_backends: node.services.steady_backends(node.peers(now)),
                 lost_backends: node.services.lost_backends(),
+                writers: node.writer_reports.clone(),
                 only_multicast_from: node
                     .members
                     .received_only_by_multicast(now)

@@ -12,6 +12,7 @@ use crate::model::{
 use crate::path_checks::PathInput;
 use crate::services::HealthInput;
 use crate::vip::VipInput;
+use crate::writer::WriterInput;
 use chinthe_election::members::NodeRecord;
 
 /// An event that the daemon passes to the core. An input about an unknown VIP, service or backend is
@@ -29,6 +30,7 @@ pub enum Input {
     Vip(VipId, VipInput),
     Health(HealthInput),
     Path(PathInput),
+    Writer(WriterInput),
     /// The values that a running member has published by gossip. `wall_clock` is this node's
     /// present time, in milliseconds since the Unix epoch.
     Gossip {

@@ -47,6 +47,7 @@ use crate::policy::SuccessionOrder;
 use crate::services::{ObservedBackends, Services};
 use crate::vip::{Holders, Surroundings, VipInput, VipInstance, Vips};
 use crate::waiting_clients::PeerConnectionLists;
+use crate::writer::{self, WriterPlan, Writers};
 use chinthe_election::members::{Member, Members, Roster};
 use chinthe_election::quorum::Quorum;
 
@@ -60,6 +61,7 @@ pub struct Core {
     node: NodeState,
     pub(crate) vips: Vips,
     overrides: OverrideSchedule,
+    writers: Writers,
     path_plan: PathCheckPlan,
     limits: ConnectionLimits,
     probes: ConnectionProbes,
@@ -80,6 +82,7 @@ impl Core {
         Self {
             vips,
             overrides: OverrideSchedule::default(),
+            writers: Writers::default(),
             path_plan: PathCheckPlan::default(),
             limits: ConnectionLimits::new(),
             probes: ConnectionProbes::default(),
@@ -145,10 +148,12 @@ impl Core {
             Input::Health(input) => {
                 if let Some((backend, run)) = input.as_check_run(now) {
                     self.limits.record_check(backend, &run);
+                    self.writers.record_check(backend, &run, node);
                 }
                 node.services.record(input, now, effects);
             }
             Input::Path(input) => node.record_path_input(input, now, effects),
+            Input::Writer(input) => self.writers.record(input, node),
             Input::Gossip {
                 member,
                 values,
@@ -250,6 +255,8 @@ impl Core {
         // Overrides change the backends, and those decide whether this node is ready.
         node.update_services(now, effects);
         node.update_readiness(now, effects);
+        self.writers
+            .update(node, overrides.applications, now, effects);
         self.path_plan.update(node, vips, now, effects);
         // The VIPs read all of the above. Who holds them decides the shares of the limits.
         let has_decided = vips.decide(&mut Surroundings::new(node, effects, now));
@@ -354,6 +361,7 @@ impl Core {
             self.node.readiness.deadline(),
             self.node.members.next_query_at(),
             self.overrides.deadline(),
+            self.writers.deadline(),
             self.waiting_clients.deadline,
             self.limits.deadline(),
             self.probes.deadline(),
@@ -400,7 +408,17 @@ impl Core {
         now: Time,
         wall_clock: u64,
     ) -> Result<Vec<TargetedOverride>, CommandRefusal> {
-        let entries = command.plan(self.overrides(), self.settings(), now, wall_clock)?;
+        if command.is_switch() {
+            return (self.writers).plan_switch(command, &self.node, now, wall_clock);
+        }
+        writer::check_drain(command, &self.node)?;
+        let mut entries = command.plan(self.overrides(), self.settings(), now, wall_clock)?;
+        let last = (entries.last()).map_or(wall_clock, |(_, entry)| entry.stamp.milliseconds);
+        entries.extend(writer::end_stale_marks(
+            command,
+            &self.node,
+            last.saturating_add(1),
+        ));
         if command.values.contains(&OverrideValue::Registered(true)) {
             self.check_room_for_address(&command.target)?;
         }
@@ -408,6 +426,26 @@ impl Core {
             self.check_min_backends(command, now)?;
         }
         Ok(entries)
+    }
+
+    /// The choice of a writer that this node has to make, if there is one. `wall_clock` is in milliseconds
+    /// since the Unix epoch.
+    pub fn plan_writer(&self, now: Time, wall_clock: u64) -> Option<WriterPlan> {
+        let mut plan = self.writers.plan(&self.node, now, wall_clock)?;
+        // The rows that have come with the turn may make the choice needless. The next round shows that.
+        if plan.needs_turn && self.overrides.has_unapplied_rows() {
+            plan.entries.clear();
+        }
+        Some(plan)
+    }
+
+    /// If `stamp` is that of a choice by which this node admits no clients yet: the nodes for which it waits.
+    pub fn nodes_awaited_for_writer(
+        &self,
+        stamp: OverrideStamp,
+        now: Time,
+    ) -> Option<Vec<&Member>> {
+        self.writers.awaited(stamp, &self.node, now)
     }
 
     /// Fails if a command would leave a service fewer usable servers than its `min_backends`.

@@ -19,6 +19,7 @@ use crate::output::Output;
 use crate::overrides::SavedOverrideSchedule;
 use crate::services::Services;
 use crate::vip::{SavedVip, Surroundings};
+use crate::writer::Writers;
 
 use chinthe_election::members::{PacketLossWindow, Roster};
 use chinthe_election::quorum::{Quorum, SavedVotes};
@@ -41,6 +42,7 @@ pub struct SavedState {
     services: Services,
     limits: SavedLimits,
     overrides: SavedOverrideSchedule,
+    writers: Writers,
     vips: BTreeMap<VipId, SavedVip>,
 }
 
@@ -81,6 +83,7 @@ impl Core {
             services: self.node.services.clone(),
             limits: self.limits.save(),
             overrides: self.overrides.save(&self.node),
+            writers: self.writers.clone(),
             vips,
         }
     }
@@ -127,6 +130,7 @@ impl Core {
         };
         node.services.restore(state.services, &settings);
         self.limits = ConnectionLimits::restore(state.limits);
+        self.writers = state.writers.for_new_daemon();
         self.vips.restore(state.vips, state.removed_term, node, now);
         self.overrides.make_due();
         self.effects.push(Output::PoolsChanged);

@@ -27,7 +27,7 @@ use self::transfers::ConnectionSyncWait;
 use crate::model::timing::Timing;
 use crate::model::{
     AdminState, LoadReports, MemberId, Overrides, Resignation, ServiceSettings, Settings, Time,
-    VipSettings, splitmix64,
+    VipSettings, WriterReport, splitmix64,
 };
 use crate::output::{Effects, Output};
 use crate::path_checks::PathCheckResults;
@@ -91,6 +91,8 @@ pub(crate) struct NodeState {
     /// This node's connections and reservations at backends with a limit or with `leastconn`, as it
     /// advertises them; see [`Extension::backend_loads`](crate::Extension::backend_loads).
     pub(crate) backend_loads: LoadReports,
+    /// What this node advertises about the services with a writer.
+    pub(crate) writer_reports: Vec<WriterReport>,
     pub(crate) files: ConfigGenerations,
     pub(crate) services: Services,
     pub(crate) readiness: Readiness,
@@ -136,6 +138,7 @@ impl NodeState {
             admin_state: AdminState::Ready,
             drained_backends: 0,
             backend_loads: LoadReports::new(),
+            writer_reports: Vec::new(),
             files,
             services,
             readiness: Readiness::new(settings.expected_peers, timing, settings.sync_timeout, now),

@@ -40,6 +40,8 @@ pub(crate) struct OverrideSchedule {
     restored: RestoredOverrides,
     /// The time of the first override that an operator has set on this daemon.
     first_command: Option<u64>,
+    /// How often the overrides have been applied.
+    pub(crate) applications: u64,
 }
 
 /// What a new daemon inherits besides the overrides themselves.
@@ -200,6 +202,11 @@ impl OverrideSchedule {
         self.apply_if_due(vips, around);
     }
 
+    /// Whether the table has rows that the backends don't follow yet.
+    pub(crate) fn has_unapplied_rows(&self) -> bool {
+        self.apply_at == Some(Time::ZERO)
+    }
+
     pub(crate) fn make_due(&mut self) {
         self.apply_at = Some(Time::ZERO);
     }
@@ -242,6 +249,7 @@ impl OverrideSchedule {
         if suspended == self.restored.own_drain && self.apply_at.is_none_or(|at| now < at) {
             return;
         }
+        self.applications += 1;
         self.follow_file(node, now, around.effects);
         self.report_expired(&node.overrides, now, around.effects);
         if (node.overrides).evict_obsolete(node.settings.kept_override_ends, now) {

@@ -20,7 +20,7 @@ use crate::local::NodeState;
 use crate::model::{
     BackendAddress, MemberId, Override, OverrideKind, OverrideStamp, OverrideTarget, Time,
 };
-use crate::services::Backend;
+use crate::services::{Backend, Service};
 use crate::vip::VipInstance;
 use chinthe_election::members::NodeRecord;
 
@@ -28,8 +28,8 @@ use chinthe_election::members::NodeRecord;
 /// this node has removed the target. An override can arrive before the advertisements of the nodes
 /// that have its target.
 pub(super) const ARRIVAL_DELAY: Duration = Duration::from_secs(3);
-/// The drain, the maintenance and the registered addresses of a removed backend are kept for this time,
-/// because the removal may be undone.
+/// The drain, the maintenance, the stale mark and the registered addresses of a removed backend are kept for
+/// this time, because the removal may be undone. The same applies to the writer of a removed service.
 const UNDO_TIME: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Clone, Default)]
@@ -80,12 +80,13 @@ impl OrphanedOverrides {
             if entry.is_tombstone() || is_known {
                 continue;
             }
-            let may_return = target.is_backend()
-                && matches!(
-                    entry.value.kind(),
-                    OverrideKind::State | OverrideKind::Registered
-                )
-                && entry.is_in_force(earliest_end);
+            let may_return = target.is_of_writer() && known.may_return(target)
+                || target.is_backend()
+                    && matches!(
+                        entry.value.kind(),
+                        OverrideKind::State | OverrideKind::Registered
+                    )
+                    && entry.is_in_force(earliest_end);
             let earliest_end = earliest_end + UNDO_TIME * u32::from(may_return);
             let orphan = before.remove(&entry.stamp).unwrap_or_else(|| Orphan {
                 target: target.clone(),
@@ -132,7 +133,7 @@ impl OrphanedOverrides {
             if orphan.kept_by.is_empty()
                 && !self.restored.contains(stamp)
                 && (is_in_file || self.of_known_nodes.contains(stamp))
-                && now >= orphan.earliest_end
+                && (now >= orphan.earliest_end || node.overrides.has_heir(&orphan.entry))
                 && is_on_larger_side_of_partition(node, now)
             {
                 ends.push((orphan.target.clone(), orphan.entry.to_tombstone()));
@@ -215,6 +216,16 @@ impl<'a> KnownTargets<'a> {
         })
     }
 
+    fn service(&self, name: &str) -> Option<&Service> {
+        self.node.services.iter().find(|one| one.name() == name)
+    }
+
+    /// Whether a row about a writer may apply again. It doesn't once the service has used other servers.
+    fn may_return(&self, target: &OverrideTarget) -> bool {
+        let service = target.service().and_then(|name| self.service(name));
+        service.is_none_or(Service::is_single)
+    }
+
     fn has_target(&self, target: &OverrideTarget) -> bool {
         let NodeState {
             settings, roster, ..
@@ -241,6 +252,13 @@ impl<'a> KnownTargets<'a> {
                     .chain(disabled);
                 services.any(|known| known == name)
             }),
+            OverrideTarget::Writer { service, server } => {
+                let mut disabled = settings.disabled_backends.iter();
+                self.service(service).map_or_else(
+                    || disabled.any(|(of, _)| of == service),
+                    |own| own.is_single() && server.is_none_or(|at| own.backend_at(at).is_some()),
+                )
+            }
             OverrideTarget::Vip { vip } => self.vips.iter().any(|known| known.name() == vip),
             OverrideTarget::Node { node: name } => {
                 *name == settings.name || roster.names().any(|known| known == name)

@@ -44,6 +44,10 @@ pub struct Backend {
     address_overrides: AddressOverrides,
     /// The addresses that have left the backend, the latest one last. They can still have connections.
     former_addresses: Vec<SocketAddr>,
+    /// The service has a writer, and that is another server.
+    pub(super) is_standby: bool,
+    /// The backend has failed as the writer, and may lack the later writes.
+    pub(super) is_stale: bool,
 }
 
 /// How many former addresses a backend remembers: as many as it can lose at once.
@@ -677,6 +681,11 @@ impl Backend {
     /// or as a backup while another backend serves.
     pub fn is_usable(&self) -> bool {
         self.admin == AdminState::Ready && self.endpoints.iter().any(Endpoint::is_usable)
+    }
+
+    /// Whether the backend counts for its service's health. A node may use no other server than the writer.
+    pub(super) fn serves(&self) -> bool {
+        self.is_usable() && !self.is_standby
     }
 
     /// Whether the backend is up, but its agent allows no new connections.

@@ -67,6 +67,7 @@ fn is_in_service(
     }
     backend.admin_state().max(endpoint.admin) == AdminState::Ready
         && endpoint.is_allowed_by_agent()
+        && !backend.is_stale
         && weight.min(share) > 0
 }
 

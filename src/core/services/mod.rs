@@ -14,6 +14,7 @@ mod observation;
 mod pool;
 mod reach;
 mod set;
+mod single;
 mod steadiness;
 mod tally;
 mod views;
@@ -28,6 +29,7 @@ pub use self::observation::{
 };
 pub(crate) use self::reach::Peers;
 pub use self::set::Services;
+pub use self::single::{Admission, WriterUse};
 pub use self::views::MemberVerdicts;
 
 use std::collections::BTreeMap;
@@ -39,8 +41,8 @@ use serde::{Deserialize, Serialize};
 use self::reach::BackendLosses;
 use self::tally::BackendStateTally;
 use crate::model::{
-    AdminState, BackendId, Balance, MemberId, Pool, ServiceId, ServiceSettings, Time, Verdict,
-    VerdictChange,
+    AdminState, BackendId, Balance, MemberId, Pool, ServerId, ServiceId, ServiceSettings, Time,
+    Verdict, VerdictChange,
 };
 
 /// How long the result of a health check can take to reach another node by advertisement, packet
@@ -65,6 +67,13 @@ pub struct Service {
     /// The backends, in the order of the configuration file. Snapshots of the core share this list
     /// until a backend changes.
     backends: Arc<Vec<Backend>>,
+    /// With `balance = "single"`, once a writer is chosen.
+    writer: Option<WriterUse>,
+    /// The server that had all new clients before a reload to `balance = "single"`.
+    #[serde(skip)]
+    pub(crate) former_server: Option<ServerId>,
+    #[serde(skip)]
+    pub(crate) rejoins: bool,
     #[serde(skip)]
     tally: BackendStateTally,
     #[serde(skip)]
@@ -114,6 +123,9 @@ impl Service {
     /// that the node stays ready to hold VIPs.
     fn with_new_settings(mut self, settings: &ServiceSettings, me: MemberId) -> Self {
         let healthy = self.is_healthy();
+        if settings.balance == Balance::Single && !self.is_single() {
+            self.former_server = self.only_server_in_use();
+        }
         let sweep_complete = self.is_sweep_complete();
         let before = Arc::unwrap_or_clone(std::mem::take(&mut self.backends));
         let mut before: BTreeMap<_, _> = before
@@ -139,6 +151,7 @@ impl Service {
     fn set_backends(&mut self, backends: Vec<Backend>, settings: &ServiceSettings) {
         self.is_udp = settings.is_udp;
         self.balance = settings.balance;
+        self.rejoins = settings.rejoins;
         self.check_interval = settings
             .backends
             .iter()
@@ -148,6 +161,7 @@ impl Service {
         self.backends = Arc::new(backends);
         self.pool.take();
         self.recount_backend_states();
+        self.follow_balance();
     }
 
     fn recount_backend_states(&mut self) {
@@ -233,8 +247,9 @@ impl Service {
     /// that member has reported no verdicts.
     pub fn has_backend_up_for(&self, member: MemberId) -> Option<bool> {
         let verdict = |backend: &Backend| backend.views.get(member);
-        let is_reached =
-            |b: &Backend| b.admin_state() == AdminState::Ready && verdict(b) == Verdict::Up;
+        let is_reached = |b: &Backend| {
+            b.admin_state() == AdminState::Ready && !b.is_standby && verdict(b) == Verdict::Up
+        };
         let has_results = self
             .backends
             .iter()
@@ -282,7 +297,7 @@ impl Service {
         let ready = self
             .backends
             .iter()
-            .filter(|backend| backend.admin_state() == AdminState::Ready);
+            .filter(|backend| backend.admin_state() == AdminState::Ready && !backend.is_standby);
         let endpoints = ready.flat_map(Backend::endpoints);
         endpoints.map(|endpoint| endpoint.failed_at).min()?
     }
@@ -302,7 +317,7 @@ impl Service {
     /// for five minutes, or since its start. A backend that is down doesn't count, so that one dead
     /// server doesn't delay the hand-over of a VIP to this node.
     pub(crate) fn has_steady_checks(&self, now: Time) -> bool {
-        let mut usable = self.backends.iter().filter(|backend| backend.is_usable());
+        let mut usable = self.backends.iter().filter(|backend| backend.serves());
         usable.all(|backend| backend.has_steady_checks(now))
     }
 
@@ -326,7 +341,7 @@ impl Service {
                 backend.record_check(run, me)
             });
         }
-        if failure.is_none() && self.backends[position].is_usable() {
+        if failure.is_none() && self.backends[position].serves() {
             self.reached_at = self.reached_at.max(Some(run.time.start));
         }
         change

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
-use super::{Backend, Endpoint, MemberVerdicts, Peers, Service, Services};
+use super::{Backend, Endpoint, MemberVerdicts, Peers, Service, Services, WriterUse};
 use crate::model::{
     AdminState, BackendId, BackendReach, BackendSet, CheckFailure, CheckId, CheckResult,
     CommandFailure, MemberId, Pool, ServiceId, Verdict,
@@ -23,6 +23,8 @@ pub struct ServiceObservation {
     pub is_sweep_complete: bool,
     /// The backends that get the new clients.
     pub pool: Arc<Pool>,
+    /// With `balance = "single"`, once a writer is chosen.
+    pub writer: Option<WriterUse>,
     /// The backends, in the order of the configuration file.
     pub backends: Arc<[BackendObservation]>,
     /// Whether a backend is up for each member that has a result.
@@ -48,6 +50,10 @@ pub struct BackendObservation {
     pub weight: u16,
     /// The backend may get new clients.
     pub is_usable: bool,
+    /// The service has a writer, and that is another server.
+    pub is_standby: bool,
+    /// The backend has failed as the writer, and may lack the later writes.
+    pub is_stale: bool,
     /// The backend can have several addresses.
     pub is_group: bool,
     /// No command has added an address yet.
@@ -179,6 +185,7 @@ impl Services {
                 is_listening: service.is_listening(),
                 is_sweep_complete: service.is_sweep_complete(),
                 pool: Arc::clone(pool),
+                writer: service.writer,
                 backends: Arc::clone(backends),
                 has_backend_up_for: members().filter_map(is_up).collect(),
                 reach: reach.chain([(me, service.backend_reach())]).collect(),
@@ -254,6 +261,8 @@ fn observe_backend(
             .into_iter()
             .map(|address| (address, backend.override_of(address).0))
             .collect(),
+        is_standby: backend.is_standby,
+        is_stale: backend.is_stale,
         agent_percent: backend
             .endpoints()
             .iter()

@@ -1,7 +1,7 @@
 //! Which backends of a service get new clients, and whose connections are closed.
 //!
-//! This is the rule that a database has one writer: clients go to one *group* of backends at a time,
-//! and to a backup only while no earlier backend counts as up.
+//! Clients go to one *group* of backends at a time, and to a backup only while no earlier backend counts
+//! as up. `single` has the pool for `balance = "single"`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -38,6 +38,9 @@ impl Service {
     /// that a failed connection has ejected still counts as up. Otherwise one client would go to a
     /// backup and stay there, and a database would have two writers.
     pub(crate) fn build_pool(&self, settings: &ServiceSettings) -> Pool {
+        if self.is_single() {
+            return self.build_pool_of_writer(settings);
+        }
         let balance = settings.balance;
         let mut groups = self.backend_groups_in_failover_order();
         let chosen = groups
@@ -105,7 +108,7 @@ impl Service {
     /// Calculates [`Pool::verdict_time`]: how long the health checks may need to mark the backends
     /// in use as down, or zero if no backend could replace them. Even a backend that is down counts
     /// as a possible replacement, because a database replica fails its check until it is promoted.
-    fn time_to_mark_backends_down(&self, pool: &Pool) -> Duration {
+    pub(super) fn time_to_mark_backends_down(&self, pool: &Pool) -> Duration {
         let endpoints = pool.selectable_endpoints(pool.balance.keeps_backend_until_marked_down());
         let in_use: BTreeSet<_> = endpoints.into_iter().map(|id| id.backend).collect();
         let (used, others): (Vec<_>, Vec<_>) = self
@@ -133,7 +136,9 @@ impl Service {
         settings: &ServiceSettings,
         holder: MemberId,
     ) -> bool {
-        if !(settings.closes_when_backend_down && settings.closes_when_backend_returns) {
+        if self.is_single()
+            || !(settings.closes_when_backend_down && settings.closes_when_backend_returns)
+        {
             return false;
         }
         let group_in_use = |verdict: &dyn Fn(&Backend) -> Verdict| {
@@ -153,7 +158,7 @@ impl Service {
     }
 }
 
-fn build_pool_from_backends(backends: &[&Backend], service: &ServiceSettings) -> Pool {
+pub(super) fn build_pool_from_backends(backends: &[&Backend], service: &ServiceSettings) -> Pool {
     let balance = service.balance;
     let instances = if balance.needs_client_address() {
         number_endpoints_per_ip(backends)

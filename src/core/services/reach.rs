@@ -167,6 +167,7 @@ impl Service {
         for (position, backend) in self.backends.iter().enumerate() {
             let is_in_service = backend.admin_state() == AdminState::Ready
                 && backend.weight() > 0
+                && !backend.is_standby
                 && !backend.is_drained_by_agent();
             let is_up_somewhere = backend.verdict() == Verdict::Up
                 || is_lost(position)

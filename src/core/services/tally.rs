@@ -6,7 +6,7 @@ use super::Backend;
 /// How many of a service's backends are in each state. A backend can count in several fields.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct BackendStateTally {
-    /// The backends that get new connections; see [`Backend::is_usable`].
+    /// The backends that get new connections; see [`Backend::serves`].
     pub(crate) usable: usize,
     /// The backends that wait for their first health check.
     pub(crate) unchecked: usize,
@@ -45,13 +45,16 @@ impl BackendStateTally {
     /// The counters that include `backend`: one for each state that it is in.
     fn counters_for(&mut self, backend: &Backend) -> impl Iterator<Item = &mut usize> {
         let counts = [
-            (&mut self.usable, backend.is_usable()),
-            (&mut self.unchecked, backend.awaits_first_health_check()),
+            (&mut self.usable, backend.serves()),
+            (
+                &mut self.unchecked,
+                backend.awaits_first_health_check() && !backend.is_standby,
+            ),
             (&mut self.reached, backend.is_up_and_not_ejected()),
             (&mut self.failed, backend.is_down_or_ejected()),
             (
                 &mut self.passing,
-                backend.is_usable() && !backend.last_checks_failed(),
+                backend.serves() && !backend.last_checks_failed(),
             ),
             (&mut self.awaited, !backend.is_checked_in_current_sweep()),
             (

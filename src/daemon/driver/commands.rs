@@ -7,7 +7,9 @@ use super::{Driver, client_orders, overrides, refusals};
 use crate::roster;
 use chinthe_cluster::TURN_TIMEOUT;
 use chinthe_config::{ErrorReport, Failure, duration_text};
-use chinthe_core::{Input, NodeInput, OverrideCommand, OverrideStamp, OverrideTarget};
+use chinthe_core::{
+    Input, NodeInput, OverrideCommand, OverrideKind, OverrideStamp, OverrideTarget,
+};
 use chinthe_privileged::clock;
 use chinthe_report::admin::{
     Operator, OverrideEntry, OverrideRefused, OverrideReply, OverrideRequest, OverrideSetting,
@@ -47,6 +49,8 @@ impl Driver {
         }
         if self.commands.waiting.is_empty() {
             self.network.view.end_turn();
+        } else {
+            self.network.view.request_turn(&self.core);
         }
     }
 
@@ -82,6 +86,14 @@ impl Driver {
                 for (target, _) in &command.further_weights {
                     overrides.entries.extend(of_target(target).entries);
                 }
+                let service = command.target.service().filter(|_| command.is_switch());
+                if let Some(row) =
+                    service.and_then(|name| self.core.overrides().choice_of_writer(name))
+                {
+                    let (roster, identity) = (self.core.roster(), &self.node.identity);
+                    overrides.entries =
+                        vec![override_entry((&command.target, row), roster, identity)];
+                }
                 let remaining = refusals::warn_of_remaining(&command, &overrides.entries);
                 let reply = OverrideReply {
                     overrides,
@@ -115,12 +127,19 @@ impl Driver {
         let mut last = None;
         for (target, entry) in entries {
             let stamp = *last.insert(entry.stamp);
-            let shown = override_entry((&target, &entry), self.core.roster(), &self.node.identity);
+            // Operators know a writer by its backend, and the stale marks are no overrides.
+            let named = if target.is_of_writer() {
+                &command.target
+            } else {
+                &target
+            };
+            let shown = (entry.value.kind() != OverrideKind::Stale)
+                .then(|| override_entry((named, &entry), self.core.roster(), &self.node.identity));
             self.record_input_in_core(Input::Command { target, entry }, now);
             if !self.core.overrides().has_taken(stamp) {
                 return Err(refusals::too_many(&command.target));
             }
-            log_override(&shown, &command);
+            shown.inspect(|shown| log_override(shown, &command));
         }
         let last = last.expect("a valid request has a setting");
         Ok((command, last, warnings))

@@ -87,6 +87,14 @@ impl PendingCommands {
             if !awaited.is_empty() {
                 command.result = (waited >= CONFIRMATION_TIMEOUT)
                     .then(|| Err(OverrideRefused::Unconfirmed(names(awaited))));
+            } else if let Some(late) = core.nodes_awaited_for_writer(command.stamp, now) {
+                let late = if late.is_empty() {
+                    vec![node.into()]
+                } else {
+                    names(late)
+                };
+                command.result = (waited >= CONFIRMATION_TIMEOUT)
+                    .then_some(Err(OverrideRefused::Unconfirmed(late)));
             } else if is_being_written {
                 command.result = None;
             } else if !other_versions.is_empty() {

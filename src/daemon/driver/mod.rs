@@ -63,7 +63,7 @@ use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::Forwarded;
 use chinthe_report::exchange::{connections, problems_of_tables, wall_clock_unix_ms};
-use chinthe_report::reporter::{DecisionLog, Names, Published, Reporter};
+use chinthe_report::reporter::{DecisionLog, Names, Published, Reporter, log_backup_change};
 use chinthe_report::status::{Snapshot, VipFacts};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::seal::Channel;
@@ -242,6 +242,8 @@ impl Driver {
         self.handle_inputs(loads);
         self.services
             .update_pools_if_due(self.core.services(), &self.node);
+        let replies = (self.services).answer_writer_requests(self.core.services(), &self.node);
+        self.handle_inputs(replies);
     }
 
     /// Nothing in here may delay a takeover, so it comes last in a round.
@@ -471,6 +473,7 @@ impl Driver {
                 self.report
                     .count_peer_messages(Channel::Connections, "out", 1);
             });
+        (self.services.backups.take_counted().iter()).for_each(log_backup_change);
         for cut in self.services.cuts.take_counted() {
             self.report
                 .report_cut(&cut, self.core.vips(), self.core.services());

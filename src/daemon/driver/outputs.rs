@@ -6,7 +6,8 @@ use chinthe_core::{Claimant, Output, VipState};
 use chinthe_privileged::clock;
 use chinthe_privileged::guard::Order;
 use chinthe_report::reporter::{
-    log_check_change, log_end_by_file, log_expiry, log_forgotten_address,
+    log_check_change, log_diverged_writers, log_end_by_file, log_expiry, log_forgotten_address,
+    log_writer_change,
 };
 
 /// The `match` has no wildcard, so a new output can't be forgotten.
@@ -102,6 +103,16 @@ pub(super) fn carry_out(driver: &mut Driver, output: Output) {
         Output::CountBackendLoads => services.owes_loads = true,
         Output::BackendChanged { backend, change } => {
             report.report_backend_health_change(backend, change, core.services());
+        }
+
+        // The writers.
+        Output::ConfirmPool { service, request } => {
+            services.writers.request_confirmation(service, request);
+        }
+        Output::CountWriterClients { service } => services.writers.request_count(service),
+        Output::WriterChanged(change) => log_writer_change(&change, core.services()),
+        Output::WritersDiverged { service, writer } => {
+            log_diverged_writers(service, writer.as_deref(), core.services());
         }
 
         // The checks.

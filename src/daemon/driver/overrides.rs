@@ -285,6 +285,11 @@ fn check_target_exists(
                 services.iter().map(|service| &*service.name),
             )
         }),
+        OverrideTarget::Writer { service, .. } => check_name_is_known(
+            "service",
+            service,
+            services.iter().map(|service| &*service.name),
+        ),
         OverrideTarget::Vip { vip } => {
             check_name_is_known("VIP", vip, config.vips.iter().map(|vip| &*vip.name))
         }

@@ -4,7 +4,7 @@ use crate::setup::Node;
 use chinthe_config::Failure;
 use chinthe_core::{
     CommandRefusal, Core, MAX_CLUSTER_ADDRESSES, MAX_GROUP_ADDRESSES, OverrideCommand,
-    OverrideTarget, OverrideValue, TargetedOverride, Time,
+    OverrideTarget, OverrideValue, SwitchRefusal, TargetedOverride, Time,
 };
 use chinthe_report::admin::{OverrideEntry, OverrideRefused, target_text};
 use chinthe_report::observe::override_entry;
@@ -33,6 +33,15 @@ pub(super) fn describe_refusal(
             return OverrideRefused::NotAdmitted(format!(
                 "the backends have the maximum number of addresses, {MAX_CLUSTER_ADDRESSES} in all; remove one"
             ));
+        }
+        CommandRefusal::Switch(why) => return refuse_switch(*why, &command.target),
+        CommandRefusal::DrainsWriter { service, backend } => {
+            return OverrideRefused::Impossible {
+                reason: format!(
+                    "`{service}/{backend}` is the writer, and its open connections would stay beside those of the next one; first run `chinthe switch {service}/BACKEND` with another backend"
+                ),
+                may_pass: false,
+            };
         }
         CommandRefusal::Shortens(existing) => {
             format!(
@@ -69,6 +78,23 @@ pub(super) fn describe_refusal(
             refusal,
             CommandRefusal::TooFewServers { may_pass: true, .. }
         ),
+    }
+}
+
+fn refuse_switch(why: SwitchRefusal, target: &OverrideTarget) -> OverrideRefused {
+    let cause = match why {
+        SwitchRefusal::NotSingle => "its service doesn't have `balance = \"single\"`",
+        SwitchRefusal::NoMajority => "this node has no majority",
+        SwitchRefusal::Starting => "this node is still starting",
+        SwitchRefusal::OutOfService => {
+            "it is drained, is in maintenance or has the weight 0; `chinthe ready` and `chinthe weight` end that"
+        }
+        SwitchRefusal::Unchecked => "it is not up yet",
+        SwitchRefusal::Down => "it doesn't pass its health check; `chinthe status` has the reason",
+    };
+    OverrideRefused::Impossible {
+        reason: format!("`{}` can't become the writer: {cause}", target_text(target)),
+        may_pass: matches!(why, SwitchRefusal::Starting | SwitchRefusal::Unchecked),
     }
 }
 

@@ -11,6 +11,7 @@ pub(crate) mod path_checks;
 mod pool_tests;
 mod ports;
 mod worker_watch;
+mod writers;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,6 +24,7 @@ use self::forwarding::KernelForwarding;
 use self::listeners::ProxyListeners;
 use self::path_checks::PathCheckDiagnosis;
 use self::worker_watch::ProxyWorkerWatch;
+use self::writers::{BackupWatch, WriterRequests};
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, OpenedListeners};
 use crate::upgrade::IncomingConnections;
@@ -53,6 +55,8 @@ const LONGEST_POOLS_PAUSE: Duration = Duration::from_millis(100);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the proxy's open connections are sampled. Each costs two system calls.
 const OPEN_SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
+/// How often the control loop looks whether the workers have confirmed a pool. Clients wait meanwhile.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The control loop's handle for all components that carry client connections: the proxy with its
 /// listeners, the kernel's forwarding, and the old daemons that still run after an upgrade.
@@ -69,6 +73,8 @@ pub(crate) struct Services {
     clients_due: Time,
     open_clients_due: Time,
     pub(crate) cuts: Cuts,
+    pub(crate) writers: WriterRequests,
+    pub(crate) backups: BackupWatch,
     counts: BTreeMap<VipId, PendingCount>,
     overlap_until: Option<Time>,
     /// Whether the pools (each service's usable backends) may have changed since they were last
@@ -112,6 +118,8 @@ impl Services {
             clients_due: Time::ZERO,
             open_clients_due: Time::ZERO,
             cuts: Cuts::default(),
+            writers: WriterRequests::default(),
+            backups: BackupWatch::default(),
             counts: BTreeMap::new(),
             overlap_until: None,
             has_outdated_pools: false,
@@ -278,6 +286,7 @@ impl Services {
         let started_at = clock::now();
         self.proxy.set_client_orders(backends.client_orders());
         self.proxy.set_pools(backends.pools());
+        self.backups.follow_pools(&self.proxy, backends);
         self.forwarding
             .recompute_desired_state(backends, &node.config, &node.identity.name);
         let pause = (clock::now().since(started_at) * POOLS_PAUSE_FACTOR).min(LONGEST_POOLS_PAUSE);
@@ -299,7 +308,24 @@ impl Services {
         self.next_pool_update_at()
             .into_iter()
             .chain(resume_at)
+            .chain((self.writers.is_pending()).then(|| clock::now() + CONFIRMATION_INTERVAL))
             .min()
+    }
+
+    /// The proxy's replies about the services with a writer.
+    pub(crate) fn answer_writer_requests(
+        &mut self,
+        backends: &core::Services,
+        node: &Node,
+    ) -> Vec<Input> {
+        // The old daemon of an upgrade may still have connections to a former writer.
+        if self.incoming.is_some() {
+            return Vec::new();
+        }
+        if self.has_outdated_pools && self.writers.is_pending() {
+            self.update_backend_pools(backends, node);
+        }
+        self.writers.poll(&self.proxy, backends)
     }
 
     /// Whether the proxy is still paused after an upgrade. The old daemon then admits the clients with its

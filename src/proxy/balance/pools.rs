@@ -500,10 +500,10 @@ impl BalancedPool {
         let weighted = |index: &usize| self.targets[*index].0.weight > 0;
         let chosen = match (self.pool.balance, client.address) {
             (Balance::RoundRobin, _) | (Balance::Source, None) => in_turn(client.turn),
-            (Balance::First, _) if !self.pool.retries_until_backend_is_down() => {
+            (Balance::First | Balance::Single, _) if !self.pool.retries_until_backend_is_down() => {
                 (0..main).filter(weighted).find_map(usable)
             }
-            (Balance::First, _) => {
+            (Balance::First | Balance::Single, _) => {
                 // A failed attempt leads to no later backend. Only the health checks and the limits
                 // do.
                 let is_own = |index: &usize| {

@@ -164,6 +164,7 @@ pub enum CloseReason {
     /// Nothing was sent for the server timeout.
     ServerTimeout,
     /// The backend went down, and the service closes connections then.
+    /// That is also the reason at a server that is no longer the writer.
     BackendDown,
     /// The backend is a backup that another one has replaced, and the service closes connections
     /// then.

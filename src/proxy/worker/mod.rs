@@ -1,6 +1,7 @@
 //! One worker: a thread with an event loop, its listeners and its connections.
 
 mod accept;
+mod closed;
 pub(crate) mod handover;
 pub(crate) mod inbox;
 pub(crate) mod scan;
@@ -56,6 +57,7 @@ pub(crate) struct Worker {
     run_queue: VecDeque<usize>,
     /// Each one advances when the worker reads its inbox.
     scans: Vec<Scan>,
+    closed_by_pools: closed::ClosedByPools,
     context: WorkerContext,
     /// Set while file descriptors or memory are exhausted.
     accept_paused_until: Option<Time>,
@@ -86,6 +88,7 @@ impl Worker {
             readable_sessions: Vec::new(),
             run_queue: VecDeque::new(),
             scans: Vec::new(),
+            closed_by_pools: closed::ClosedByPools::default(),
             context,
             accept_paused_until: None,
             stop_at: None,
@@ -477,9 +480,22 @@ impl Worker {
         for slot in 0..self.connections.slots() {
             if let Some(connection) = self.connections.get_mut(slot) {
                 let outcome = connection.follow_pools(slot, &mut self.context);
+                if let Outcome::Close(CloseReason::BackendDown | CloseReason::BackendReturned) =
+                    outcome
+                {
+                    self.closed_by_pools
+                        .add(connection.service, self.context.now);
+                }
                 self.apply(slot, outcome);
             }
         }
+    }
+
+    /// See [`Proxy::count_closed_by_pool`](crate::Proxy::count_closed_by_pool).
+    pub(crate) fn take_closed_by_pool(&mut self, service: crate::model::plan::ServiceIndex) -> u64 {
+        // The connections that an upgrade has brought may not have seen the pools.
+        self.follow_pools();
+        self.closed_by_pools.take(service, self.context.now)
     }
 
     /// See [`Proxy::probe_connections`](crate::Proxy::probe_connections).

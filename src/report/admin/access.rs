@@ -231,6 +231,7 @@ impl Visitor {
                     _ if request.is_registration() => Right::Register,
                     OverrideTarget::Backend { .. }
                     | OverrideTarget::Everywhere { .. }
+                    | OverrideTarget::Writer { .. }
                     | OverrideTarget::Address { .. } => Right::Backends,
                     OverrideTarget::Client { .. } => Right::Block,
                     OverrideTarget::Node { .. } | OverrideTarget::Vip { .. } => Right::Nodes,

@@ -176,6 +176,14 @@ pub enum OverrideRefused {
     /// The override is set on all other nodes.
     #[error("the override is set, but `{}` runs another version of chinthe, and gets it only when all nodes have one version", .0.join("`, `"))]
     OtherVersion(Vec<String>),
+    /// The command can't be carried out now, not even with `--force`.
+    #[error("{reason}")]
+    Impossible {
+        /// Why not, and what to do instead.
+        reason: String,
+        /// The same request may succeed in a moment.
+        may_pass: bool,
+    },
     /// The node may not be switched off or would not be the best holder of the VIP, a block has all
     /// clients of a service, or the core refuses the command without `--force`.
     #[error("{reason}")]

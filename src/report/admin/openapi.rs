@@ -152,7 +152,7 @@ fn describe_changes(api: &mut Description) {
         ),
         (413, "The body is too large."),
         (415, "The body is not `application/json`."),
-        (422, "The backend can't have this address."),
+        (422, "The backend can't have this address, can't become the writer, or is the writer and can't be drained."),
         (
             503,
             "The node is busy, or the cluster takes no more overrides.",
@@ -167,6 +167,7 @@ fn describe_changes(api: &mut Description) {
         "examples": {
             "add": { "value": { "target": { "backend": "app/pool/192.0.2.11:8080" }, "registered": true } },
             "drain": { "value": { "target": { "backend": "app/web1" }, "state": "drain", "wait": true } },
+            "writer": { "value": { "target": { "backend": "db/db2" }, "writer": true } },
             "switch": { "value": { "weights": [{ "backend": "app/blue", "weight": 0 }, { "backend": "app/green", "weight": 1 }] } },
         },
     } } });

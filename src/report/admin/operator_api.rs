@@ -110,7 +110,8 @@ async fn carry_out(
         .await;
         let may_pass = matches!(
             result,
-            Some(Err(OverrideRefused::Harmful { may_pass: true, .. }))
+            Some(Err(OverrideRefused::Harmful { may_pass: true, .. }
+                | OverrideRefused::Impossible { may_pass: true, .. }))
         );
         if !may_pass || tokio::time::Instant::now() >= deadline {
             break result;
@@ -122,9 +123,10 @@ async fn carry_out(
             problem(StatusCode::CONFLICT, &reason)
         }
         Some(Ok(reply)) => return Ok(reply),
-        Some(Err(OverrideRefused::NotAdmitted(detail))) => {
-            problem(StatusCode::UNPROCESSABLE_ENTITY, &detail)
-        }
+        Some(Err(
+            OverrideRefused::NotAdmitted(detail)
+            | OverrideRefused::Impossible { reason: detail, .. },
+        )) => problem(StatusCode::UNPROCESSABLE_ENTITY, &detail),
         Some(Err(OverrideRefused::UnknownTarget(detail))) => {
             problem(StatusCode::NOT_FOUND, &detail)
         }

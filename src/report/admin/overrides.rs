@@ -70,6 +70,8 @@ pub enum OverrideSetting {
     Blocked(bool),
     /// Whether a backend with `register` has the address.
     Registered(bool),
+    /// The backend is the writer of its service. Always `true`.
+    Writer(bool),
 }
 
 impl OverrideReply {
@@ -213,7 +215,8 @@ impl OverrideRequest {
         let holder = json.holder.map(OverrideSetting::Holder);
         let blocked = json.blocked.map(OverrideSetting::Blocked);
         let registered = json.registered.map(OverrideSetting::Registered);
-        let settings = [state, weight, holder, blocked, registered].into_iter();
+        let writer = json.writer.map(OverrideSetting::Writer);
+        let settings = [state, weight, holder, blocked, registered, writer].into_iter();
         let mut settings: Vec<_> = settings.flatten().collect();
         let weights = json
             .weights
@@ -270,7 +273,7 @@ impl OverrideRequest {
             };
         }
         if self.owner.is_some() && !self.has_owner() {
-            return invalid("a weight, a move and an added address have no `owner`");
+            return invalid("a weight, a move, a switch and an added address have no `owner`");
         }
         let mut seen = BTreeSet::new();
         if let Some(twice) = self.targets().find(|target| !seen.insert(*target)) {
@@ -317,6 +320,17 @@ impl OverrideRequest {
                 (OverrideSetting::Registered(_), _) => {
                     return invalid("only `SERVICE/BACKEND/ADDRESS` can be added and removed");
                 }
+                (OverrideSetting::Writer(true), OverrideTarget::Backend { .. }) => {
+                    if self.settings.len() > 1 || self.duration.is_some() {
+                        return invalid("`writer` excludes `for` and other settings");
+                    }
+                }
+                (OverrideSetting::Writer(true), _) => {
+                    return invalid("only `SERVICE/BACKEND` can be the writer");
+                }
+                (OverrideSetting::Writer(false), _) => {
+                    return invalid("`writer` has to be `true`: name the next writer");
+                }
                 (OverrideSetting::State(_) | OverrideSetting::Weight(_), _) => {}
             }
         }
@@ -342,6 +356,7 @@ impl OverrideRequest {
             target: Some((&self.target).into()),
             weights: Vec::new(),
             registered: None,
+            writer: None,
             wait: self.wait,
             state: None,
             weight: None,
@@ -360,6 +375,7 @@ impl OverrideRequest {
                 OverrideSetting::Holder(holder) => json.holder = Some(holder.clone()),
                 OverrideSetting::Blocked(blocked) => json.blocked = Some(*blocked),
                 OverrideSetting::Registered(is_added) => json.registered = Some(*is_added),
+                OverrideSetting::Writer(is_writer) => json.writer = Some(*is_writer),
             }
         }
         if !self.further_weights.is_empty() {
@@ -452,6 +468,10 @@ pub(super) struct RequestJson {
     /// Adds an address to a backend with `register`, or with `false` removes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     registered: Option<bool>,
+    /// `true` makes a backend the writer of its service, as `chinthe switch` does. The service needs
+    /// `balance = "single"`. The reply comes when all nodes use that backend.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    writer: Option<bool>,
     /// With `drain` or `maint` of a backend: reset its remaining connections after this time, such as `2m`.
     #[serde(skip_serializing_if = "Option::is_none")]
     close_after: Option<String>,
@@ -619,6 +639,7 @@ impl From<&OverrideTarget> for TargetJson {
         match target {
             OverrideTarget::Backend { .. }
             | OverrideTarget::Everywhere { .. }
+            | OverrideTarget::Writer { .. }
             | OverrideTarget::Address { .. } => Self::Backend(target_text(target)),
             OverrideTarget::Node { node } => Self::Node(node.clone()),
             OverrideTarget::Vip { vip } => Self::Vip(vip.clone()),
@@ -661,6 +682,7 @@ pub fn target_text(target: &OverrideTarget) -> String {
         } => format!("{service}/{backend}/{address}"),
         OverrideTarget::Node { node } => format!("node {node}"),
         OverrideTarget::Vip { vip } => vip.clone(),
+        OverrideTarget::Writer { service, .. } => service.clone(),
         OverrideTarget::Client { network, service } => {
             format!(
                 "client {}{}",
@@ -679,6 +701,7 @@ impl From<&OverrideSetting> for OverrideValue {
             OverrideSetting::Holder(holder) => Self::Holder(holder.as_deref().map(member_id)),
             OverrideSetting::Blocked(blocked) => Self::Blocked(*blocked),
             OverrideSetting::Registered(is_added) => Self::Registered(*is_added),
+            OverrideSetting::Writer(_) => Self::SWITCH,
         }
     }
 }
@@ -695,6 +718,7 @@ impl fmt::Display for OverrideSetting {
             Self::Blocked(false) => f.write_str("not blocked"),
             Self::Registered(true) => f.write_str("added"),
             Self::Registered(false) => f.write_str("removed"),
+            Self::Writer(_) => f.write_str("writer"),
         }
     }
 }

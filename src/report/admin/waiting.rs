@@ -159,7 +159,9 @@ pub(super) async fn await_effect(
         OverrideSetting::State(state) => state == AdminState::Ready,
         OverrideSetting::Registered(is_added) => is_added,
         OverrideSetting::Holder(_) => false,
-        OverrideSetting::Weight(_) | OverrideSetting::Blocked(_) => return Ok(()),
+        OverrideSetting::Weight(_) | OverrideSetting::Blocked(_) | OverrideSetting::Writer(_) => {
+            return Ok(());
+        }
     };
     if is_return && reply.keeps_out() {
         return Err(format!("`{name}` stays out of service"));

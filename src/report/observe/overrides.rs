@@ -40,6 +40,7 @@ pub(super) fn override_statuses(snapshot: &Snapshot) -> Vec<status::Override> {
         | OverrideTarget::Address { .. }
         | OverrideTarget::Client { .. }
         | OverrideTarget::Node { .. } => true,
+        OverrideTarget::Writer { .. } => false,
     });
     let entries = in_force.into_iter();
     entries
@@ -130,6 +131,8 @@ pub fn override_entry(
             }
             OverrideValue::Blocked(blocked) => OverrideSetting::Blocked(blocked),
             OverrideValue::Registered(is_added) => OverrideSetting::Registered(is_added),
+            OverrideValue::Writer(choice) => OverrideSetting::Writer(choice.is_some()),
+            OverrideValue::Stale(_) => OverrideSetting::Writer(false),
         },
         // Another node's clock can be so wrong that the time is out of range.
         since: timestamp_from_unix_ms(entry.stamp.milliseconds).unwrap_or(Timestamp::MAX),

@@ -83,7 +83,7 @@ fn service_status(
     let backends = all()
         .filter(|(one, _)| selected.as_ref().is_none_or(|ids| ids.contains(&one.id)))
         .map(|(configured, backend)| {
-            backend_status(
+            let status = backend_status(
                 snapshot,
                 &service.name,
                 configured,
@@ -91,7 +91,11 @@ fn service_status(
                 counters,
                 others,
                 own,
-            )
+            );
+            status::Backend {
+                is_writer: observed.writer.map(|_| !backend.is_standby),
+                ..status
+            }
         });
     let (connections_elsewhere, total_elsewhere) =
         others.get(&service.id.0).copied().unwrap_or_default();
@@ -144,6 +148,8 @@ fn backend_status(
         address: configured.address.to_string(),
         endpoints: endpoint_statuses(backend, counters, others),
         is_backup: configured.backup,
+        is_writer: None,
+        is_stale: backend.is_stale,
         agent_percent: Some(backend.agent_percent).filter(|percent| *percent != 100),
         has_agent: configured.check.agent.is_some(),
         lookup_failure: backend.lookup_failure.clone(),

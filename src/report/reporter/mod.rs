@@ -13,6 +13,7 @@ mod publisher;
 mod status_tests;
 mod systemd;
 mod throttle;
+mod writers;
 
 use std::io;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ pub use self::backends::log_check_change;
 pub use self::decision_log::{DecisionLog, Names};
 pub use self::observer::StatusObserver;
 pub use self::publisher::Published;
+pub use self::writers::{BackupChange, log_backup_change, log_diverged_writers, log_writer_change};
 
 use self::failovers::FailoverReporter;
 use self::publisher::StatusPublisher;
@@ -427,5 +429,6 @@ fn value_text(value: OverrideValue) -> String {
         OverrideValue::Weight(weight) => OverrideSetting::Weight(weight).to_string(),
         OverrideValue::Holder(_) | OverrideValue::Blocked(_) => "move".to_owned(),
         OverrideValue::Registered(is_added) => OverrideSetting::Registered(is_added).to_string(),
+        OverrideValue::Writer(_) | OverrideValue::Stale(_) => "writer".to_owned(),
     }
 }

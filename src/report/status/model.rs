@@ -570,6 +570,13 @@ pub struct Backend {
     /// Whether the backend is used only while no other one is usable.
     #[serde(default, rename = "backup", skip_serializing_if = "is_default")]
     pub is_backup: bool,
+    /// With `balance = "single"`: whether the backend is the writer. Missing in other services, and before
+    /// the first choice.
+    #[serde(default, rename = "writer", skip_serializing_if = "Option::is_none")]
+    pub is_writer: Option<bool>,
+    /// Whether the backend has failed as the writer, and is chosen again only after `switch` or `ready`.
+    #[serde(default, rename = "stale", skip_serializing_if = "is_default")]
+    pub is_stale: bool,
     /// For the metrics: the part of its weight that the backend's agent or check allows, in percent.
     /// `None` for all of it.
     #[serde(skip)]
@@ -642,6 +649,12 @@ impl Endpoint {
 }
 
 impl Backend {
+    /// `writer` or `stale`, for the mark behind the name.
+    pub fn role(&self) -> Option<&'static str> {
+        let writer = (self.is_writer == Some(true)).then_some("writer");
+        writer.or(self.is_stale.then_some("stale"))
+    }
+
     /// The backend's traffic through this node. All zero if the node has not reported any.
     pub fn traffic(&self) -> BackendCounters {
         self.traffic.clone().unwrap_or_default()

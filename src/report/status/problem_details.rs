@@ -114,6 +114,10 @@ pub enum Unusable {
     Refuses,
     /// The backend counts as up, and no client's connection to it has failed: none was sent there.
     NotTried,
+    /// Another server is the writer.
+    Standby,
+    /// The backend has failed as the writer, and may lack the later writes.
+    Stale,
 }
 
 /// Why the messages of a node are refused.

@@ -218,7 +218,14 @@ fn services(status: &Status) -> Table {
                 })
                 .collect();
             table.row([
-                format!("  {}", backend.name),
+                format!(
+                    "  {}{}",
+                    backend.name,
+                    backend
+                        .role()
+                        .map(|role| format!(" ({role})"))
+                        .unwrap_or_default()
+                ),
                 backend.address_text(),
                 health(backend.health, backend.reason.as_deref()),
                 backend.agreed.as_str().to_owned(),

@@ -296,6 +296,18 @@ events! {
     WARN "backend.address_forgotten" BackendAddressForgotten(service: &'a str, backend: &'a str, address: &'a str)
         "An address has been down on all running nodes for its backend's `register.forget_after`, and is removed."
         => "{address} of `{service}/{backend}` has been down for too long, and is forgotten.";
+    WARN "service.writer_changed" WriterChanged(service: &'a str, backend: &'a str, from: Option<&'a str>, cause: &'a str, reason: &'a str, closed: u64)
+        "A service with `balance = \"single\"` has another writer. `cause` is `down`, `maint`, `removed`, `switch`, `partition`, `split_brain`, `first` or `renamed`. `closed` counts the connections of all nodes."
+        => "The writer of `{service}` is `{backend}`[ instead of `{from}`]: {reason}. Connections closed: {closed}.";
+    WARN "service.writers_diverged" WritersDiverged(service: &'a str, backend: &'a str)
+        "Each side of a partition has sent clients to another writer. The one with more clients stays."
+        => "Two writers of `{service}` have had clients during a partition. `{backend}` stays the writer.";
+    WARN "service.backup_used" BackupUsed(service: &'a str, backend: &'a str, from: &'a str, cause: &'a str, closed: u64)
+        "This node sends a service's new clients to a `backup`. `cause` is `down`, `drain`, `maint` or `removed` for the former backend, or `returned` for an earlier backup. `closed` counts this node's connections."
+        => "The clients of `{service}` go to the backup `{backend}` instead of `{from}` ({cause})[ on {nodes}]. Connections closed: {closed}.";
+    WARN "service.backup_left" BackupLeft(service: &'a str, backend: &'a str, from: &'a str, cause: &'a str, closed: u64)
+        "This node sends a service's new clients to a regular backend again. `cause` and `closed` are as in `service.backup_used`."
+        => "The clients of `{service}` leave the backup `{from}` for `{backend}` ({cause})[ on {nodes}]. Connections closed: {closed}.";
     INFO "backend.resolved" BackendResolved(service: &'a str, backend: &'a str, name: &'a str, addresses: &'a str)
         "The lookup of the backend's name has found these addresses: for the first time, other ones than before, or again after it had failed."
         => "The name of `{service}/{backend}` leads to {addresses}.";

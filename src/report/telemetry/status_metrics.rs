@@ -586,6 +586,12 @@ fn add_backend_states(table: &mut Table<'_, '_, Row<'_>>, node: &str) {
         |(_, backend)| backend.usable,
         "Whether new connections go to the backend.",
     );
+    table.add_some(
+        "chinthe_backend_writer",
+        &[],
+        &|(_, backend)| backend.is_writer.map(f64::from),
+        "Whether the backend is the writer of its service. Only for a service with one writer.",
+    );
     table.add(
         "chinthe_backend_check_up",
         &[],

@@ -57,11 +57,15 @@ const VARIABLES: [(&str, &str); 11] = [
     ("$datasource", "prometheus"),
 ];
 
+/// One metric exists only for such a service.
+const WRITER: &str = "\n[[service]]\nname = 'db'\nlisten = ['0.0.0.0:5432']\nbalance = 'single'\n\
+                      backend = [{ name = 'db1', address = '192.168.56.12:80' }]\n";
+
 fn three(sandbox: Sandbox) -> Result<Lab, LabError> {
     let text = file(&SEEDS, "200ms", &format!("{ADMIN}{COMPAT}{CHECK}"));
     // Some metrics exist only for a backend with a limit.
     let text = text.with_options("service.0.backend.0", "max_connections = 1000");
-    cluster::with_file(sandbox, text).nodes(3).start()
+    cluster::with_file(sandbox, text + WRITER).nodes(3).start()
 }
 
 fn targets(node: &Node) -> Result<Vec<Value>, LabError> {
@@ -167,7 +171,7 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     sees(
         "the rules evaluated",
         "count(cluster_backend:chinthe_backend_drained:max)",
-        2.0,
+        3.0,
     )?;
 
     // The first takeover follows a crash, and the second one is the failback.

@@ -11,6 +11,7 @@ mod one_writer;
 mod postgres_switchover;
 mod server_names;
 mod shared_ports;
+mod single;
 mod sustained;
 mod udp;
 
@@ -30,4 +31,5 @@ pub(crate) const TESTS: &[&[Test]] = &[
     shared_ports::TESTS,
     postgres_switchover::TESTS,
     one_writer::TESTS,
+    single::TESTS,
 ];

@@ -24,7 +24,7 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 const INTERVAL: Duration = Duration::from_millis(200);
-const PORT: u16 = 5432;
+pub(super) const PORT: u16 = 5432;
 
 /// Creates two nodes with the primary on web1 and the backup on web2. Only the backup's server
 /// runs.
@@ -47,7 +47,7 @@ fn create(sandbox: Sandbox, rise: u32) -> Result<Lab, Box<dyn Error>> {
 }
 
 /// Starts a server that sends its machine's name, and keeps the connections open.
-fn serve(machine: &Machine) -> Outcome {
+pub(super) fn serve(machine: &Machine) -> Outcome {
     let listener = listen_on(machine, (Ipv4Addr::UNSPECIFIED, PORT))?;
     let name = machine.name().to_owned();
     thread::spawn(move || {
@@ -60,7 +60,7 @@ fn serve(machine: &Machine) -> Outcome {
 }
 
 /// Opens sessions through the VIP until one reaches `server`.
-fn await_session(lab: &Lab, server: &str) -> Result<TcpStream, Box<dyn Error>> {
+pub(super) fn await_session(lab: &Lab, server: &str) -> Result<TcpStream, Box<dyn Error>> {
     let client = lab.machine("client")?.namespace();
     let mut found = None;
     let open = || {
@@ -105,7 +105,7 @@ fn a_former_holder_keeps_no_session_at_the_backup_while_the_new_one_uses_the_pri
     Ok(())
 }
 
-fn assert_ends(mut session: TcpStream) {
+pub(super) fn assert_ends(mut session: TcpStream) {
     let end = session.read(&mut [0]).map_err(|error| error.kind());
     assert!(
         matches!(end, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)),

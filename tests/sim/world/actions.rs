@@ -39,6 +39,9 @@ impl World {
         {
             self.invariants.check_writer(now, index, &daemon.core);
         }
+        if self.common.single.is_some() && output == Output::PoolsChanged {
+            self.pass_pool_to_proxy(index, None);
+        }
         match output {
             Output::Advertise(advertisement) => self.advertise(index, advertisement),
             Output::Send { to, message } => self.send_message(index, to, message),
@@ -124,6 +127,10 @@ impl World {
             Output::BackendSharesChanged
             | Output::CountBackendLoads
             | Output::ProbeConnections { .. } => {}
+            Output::ConfirmPool { .. }
+            | Output::CountWriterClients { .. }
+            | Output::WriterChanged(_)
+            | Output::WritersDiverged { .. } => self.carry_out_for_writer(index, output),
             Output::AttemptFailed { .. } => {}
             Output::Conflict { vip, by } => {
                 self.trace.note(now, || {

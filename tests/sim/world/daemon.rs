@@ -60,6 +60,7 @@ pub(crate) struct Daemon {
     /// Inputs from the daemon's other threads.
     pub(crate) inputs: VecDeque<Input>,
     pub(crate) gossip: Gossip,
+    pub(crate) proxy: super::writer_proxy::WriterProxy,
     /// The latest command of an operator.
     pub(crate) command: Option<chinthe_core::OverrideStamp>,
     /// The commands that the control loop has not judged yet.
@@ -105,6 +106,7 @@ impl Daemon {
             datagrams: VecDeque::new(),
             inputs: VecDeque::new(),
             gossip: Gossip::new(machines, now),
+            proxy: super::writer_proxy::WriterProxy::default(),
             command: None,
             waiting: Vec::new(),
             judged: Vec::new(),
@@ -502,7 +504,7 @@ impl World {
                 member.last_seen_at(),
             )
         });
-        let overrides = daemon.core.overrides().iter();
+        let overrides = daemon.core.overrides().rows();
         let overrides = overrides.map(|(target, entry)| {
             (
                 Input::Override {

@@ -905,6 +905,7 @@ fn draw_value(example: OverrideValue, random: &mut Random, nodes: usize) -> Over
         OverrideValue::Weight(_) => OverrideValue::Weight(random.pick(&[None, Some(0), Some(256)])),
         OverrideValue::Blocked(_) => OverrideValue::Blocked(random.pick(&[false, true])),
         OverrideValue::Registered(_) => OverrideValue::Registered(random.coin()),
+        OverrideValue::Writer(_) | OverrideValue::Stale(_) => example,
         OverrideValue::Holder(_) => {
             let to = member(random.below(nodes));
             OverrideValue::Holder(random.pick(&[None, Some(to), Some(to)]))

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use chinthe_core::timing::Timing;
 use chinthe_core::{
-    BackendAddress, BackendId, BackendSettings, CheckId, CheckSettings, CommandFailure,
+    BackendAddress, BackendId, BackendSettings, Balance, CheckId, CheckSettings, CommandFailure,
     Incarnation, Input, Mac, MemberId, PathCheckSettings, Placement, PreemptPolicy, ProbeMethod,
     ServiceId, ServiceSettings, Settings, StoredOverrides, Time, Tracked, VipId, VipSettings,
     Voters, Weight,
@@ -70,6 +70,8 @@ pub(crate) struct Common {
     pub(crate) watches_neighbours: bool,
     /// The service is a database: its first backend is the primary, and the others are backups.
     pub(crate) has_one_writer: bool,
+    /// The service has `balance = "single"`, with this value of `rejoin`.
+    pub(crate) single: Option<bool>,
     /// Time between two health checks or commands. `None` if the test reports the results itself.
     pub(crate) check_interval: Option<Duration>,
 }
@@ -147,6 +149,7 @@ impl Common {
             majority: false,
             watches_neighbours: false,
             has_one_writer: false,
+            single: None,
             check_interval: None,
         }
     }
@@ -436,6 +439,10 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
         name: SERVICE.into(),
         closes_when_backend_down: common.has_one_writer,
         closes_when_backend_returns: common.has_one_writer,
+        balance: common
+            .single
+            .map_or(Balance::RoundRobin, |_| Balance::Single),
+        rejoins: common.single == Some(true),
         backends: (0..common.backends)
             .map(|backend| BackendSettings {
                 id: backend_id(backend),

@@ -14,6 +14,7 @@ pub(crate) mod network;
 pub(crate) mod random;
 pub(crate) mod steps;
 pub(crate) mod trace;
+mod writer_proxy;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -71,6 +72,7 @@ pub(crate) struct World {
     pub(crate) clients: Vec<Vec<Client>>,
     /// Whether each backend works.
     pub(crate) backends: Vec<bool>,
+    pub(crate) writer_log: writer_proxy::WriterLog,
     /// One wake-up in a hundred is late by up to this.
     pub(crate) wake_up_delay: Duration,
     pub(crate) invariants: Invariants,
@@ -180,6 +182,12 @@ pub(crate) enum Event {
     },
     /// The path checks of a daemon have results.
     CheckPaths(usize),
+    /// The proxy's workers take the pool of a service with a writer, and confirm this request.
+    ProxyFollowsPool {
+        machine: usize,
+        incarnation: u64,
+        request: Option<u64>,
+    },
     Fault(Box<Fault>),
     WakeDaemon(usize),
     WakeGuard(usize),
@@ -317,6 +325,7 @@ impl World {
             network: Network::new(machines.len() + CLIENTS),
             invariants: Invariants::new(machines.len()),
             backends: vec![true; common.backends],
+            writer_log: writer_proxy::WriterLog::default(),
             timing: common.timing(),
             traffic: Traffic::default(),
             has_lost_fence: false,
@@ -561,6 +570,11 @@ impl World {
 
     fn handle_event(&mut self, event: Event) {
         match event {
+            Event::ProxyFollowsPool {
+                machine,
+                incarnation,
+                request,
+            } => self.follow_pool(machine, incarnation, request),
             Event::Datagram { to, datagram } => {
                 let machine = &mut self.machines[to];
                 if let (true, Some(daemon)) = (machine.is_connected(), &mut machine.daemon)

@@ -37,7 +37,7 @@ pub struct OverrideCommand {
     pub reason: String,
 }
 
-/// Why a command changes nothing. `--force` overcomes each reason but the first three.
+/// Why a command changes nothing. `--force` overcomes each reason but the first five.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CommandRefusal {
     /// More than [`MAX_OVERRIDES`](super::MAX_OVERRIDES) would apply.
@@ -46,6 +46,15 @@ pub enum CommandRefusal {
     GroupIsFull,
     /// The backends would have more than [`MAX_CLUSTER_ADDRESSES`](crate::MAX_CLUSTER_ADDRESSES).
     TooManyAddresses,
+    /// The backend can't become the writer.
+    Switch(SwitchRefusal),
+    /// The command would take the new clients from a writer, and leave it the old ones.
+    DrainsWriter {
+        /// The name of the service.
+        service: String,
+        /// The name of the writer.
+        backend: String,
+    },
     /// The command would replace this override by one that ends sooner.
     Shortens(Box<TargetedOverride>),
     /// The command would replace this maintenance by a drain.
@@ -65,6 +74,23 @@ pub enum CommandRefusal {
         /// Enough servers wait for a health check, so the same command may succeed in a moment.
         may_pass: bool,
     },
+}
+
+/// Why `chinthe switch` changes nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SwitchRefusal {
+    /// The service has another `balance`.
+    NotSingle,
+    /// This node has no majority.
+    NoMajority,
+    /// This node doesn't have the cluster's state yet.
+    Starting,
+    /// The backend is drained, is in maintenance, or has the weight 0.
+    OutOfService,
+    /// The backend's next health checks may show that it is up.
+    Unchecked,
+    /// The backend has failed its latest health check.
+    Down,
 }
 
 /// The shortest prefix of a block without `--force`. A shorter one is usually a typing error.
@@ -102,7 +128,12 @@ impl OverrideCommand {
     /// turn (`src/cluster/PROTOCOL.md`).
     pub fn needs_turn(&self) -> bool {
         let blocks = self.values.contains(&OverrideValue::Blocked(true));
-        !self.force && (blocks || self.takes_out())
+        self.is_switch() || !self.force && (blocks || self.takes_out())
+    }
+
+    /// Whether the command is `chinthe switch`.
+    pub fn is_switch(&self) -> bool {
+        self.values == [OverrideValue::SWITCH]
     }
 
     /// Whether the command keeps new clients from a backend or node that stays.

@@ -1,5 +1,6 @@
 //! Operator overrides: drained or paused backends and nodes, weights, VIPs that are pinned to a
-//! node, and blocked clients. The addresses that commands add to backends are rows of the same table.
+//! node, and blocked clients. The addresses that commands add to backends are rows of the same table,
+//! and so are the writers of services.
 //!
 //! Every node has all overrides, stores them on its disk, and passes them on. Of two overrides for the
 //! same target, kind and owner the one with the later stamp applies, also if it arrives first. So all
@@ -10,6 +11,7 @@ mod history;
 mod owner;
 mod portable;
 mod table;
+mod writer;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,13 +20,14 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
-pub use self::command::{CommandRefusal, OverrideCommand, TargetedOverride};
+pub use self::command::{CommandRefusal, OverrideCommand, SwitchRefusal, TargetedOverride};
 pub use self::history::OverrideHistory;
 pub use self::owner::{Caller, MAX_OWNER_LABEL, Owner};
 pub use self::portable::{ConfiguredBackend, PortableOverride, StoredOverrides};
 pub use self::table::{AddressOverrides, MAX_OVERRIDES, MAX_TABLE_ENTRIES, Overrides};
+pub use self::writer::{WriterCause, WriterChoice};
 
-use crate::model::{MemberId, OverrideStamp, Time};
+use crate::model::{MemberId, OverrideStamp, ServerId, Time};
 
 /// The longest time in an override.
 pub const MAX_OVERRIDE_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
@@ -60,6 +63,11 @@ pub enum OverrideTarget {
     Client {
         network: IpNet,
         service: Option<String>,
+    },
+    /// The writer of a service with `balance = "single"`, or with `server` the stale mark of that one.
+    Writer {
+        service: String,
+        server: Option<ServerId>,
     },
 }
 
@@ -111,14 +119,18 @@ impl OverrideTarget {
                 service, backend, ..
             } => service == of_service && backend == name,
             Self::Everywhere { backend } => backend == name,
-            Self::Node { .. } | Self::Vip { .. } | Self::Client { .. } => false,
+            Self::Node { .. } | Self::Vip { .. } | Self::Client { .. } | Self::Writer { .. } => {
+                false
+            }
         }
     }
 
     /// The only service that the target concerns.
     pub fn service(&self) -> Option<&str> {
         match self {
-            Self::Backend { service, .. } | Self::Address { service, .. } => Some(service),
+            Self::Backend { service, .. }
+            | Self::Address { service, .. }
+            | Self::Writer { service, .. } => Some(service),
             Self::Client { service, .. } => service.as_deref(),
             Self::Everywhere { .. } | Self::Node { .. } | Self::Vip { .. } => None,
         }
@@ -151,6 +163,10 @@ pub enum OverrideKind {
     Blocked,
     /// Whether a backend with `register` has an address.
     Registered,
+    /// The writer of a service.
+    Writer,
+    /// Whether a former writer may lack writes.
+    Stale,
 }
 
 impl OverrideKind {
@@ -162,6 +178,8 @@ impl OverrideKind {
             Self::Holder => OverrideValue::Holder(None),
             Self::Blocked => OverrideValue::Blocked(false),
             Self::Registered => OverrideValue::Registered(false),
+            Self::Writer => OverrideValue::Writer(None),
+            Self::Stale => OverrideValue::Stale(false),
         }
     }
 
@@ -184,6 +202,10 @@ pub enum OverrideValue {
     Blocked(bool),
     /// Whether a backend with `register` has the address.
     Registered(bool),
+    /// The writer of a service. `None` ends the row.
+    Writer(Option<WriterChoice>),
+    /// Whether a former writer may lack writes.
+    Stale(bool),
 }
 
 impl OverrideValue {
@@ -197,6 +219,8 @@ impl OverrideValue {
                 | Self::Holder(None)
                 | Self::Blocked(false)
                 | Self::Registered(false)
+                | Self::Writer(None)
+                | Self::Stale(false)
         )
     }
 
@@ -208,6 +232,8 @@ impl OverrideValue {
             Self::Holder(_) => OverrideKind::Holder,
             Self::Blocked(_) => OverrideKind::Blocked,
             Self::Registered(_) => OverrideKind::Registered,
+            Self::Writer(_) => OverrideKind::Writer,
+            Self::Stale(_) => OverrideKind::Stale,
         }
     }
 }

@@ -136,8 +136,9 @@ impl Overrides {
         }
         let room = MAX_TABLE_ENTRIES / 2 - usize::from(target.is_backend()) * RESERVED_ENTRIES;
         let same_half = self
-            .iter()
-            .filter(|(other, _)| other.is_client() == target.is_client());
+            .entries
+            .keys()
+            .filter(|(other, ..)| other.is_client() == target.is_client());
         self.entries.len() >= room && same_half.count() >= room
     }
 
@@ -458,7 +459,9 @@ impl Overrides {
                 OverrideValue::Weight(value) => *weight = value,
                 OverrideValue::Holder(_)
                 | OverrideValue::Blocked(_)
-                | OverrideValue::Registered(_) => {}
+                | OverrideValue::Registered(_)
+                | OverrideValue::Writer(_)
+                | OverrideValue::Stale(_) => {}
             }
         }
         overrides
@@ -502,9 +505,21 @@ impl Overrides {
         self.entries
             .iter()
             .map(|((target, ..), entry)| (target, entry))
+            .filter(|(target, _)| !target.is_of_writer())
     }
 
-    /// All that the nodes replicate and store: the overrides, and then the registered addresses.
+    /// The choices of writers and the stale marks, which are the last entries.
+    pub(super) fn writer_rows(&self) -> impl Iterator<Item = (&OverrideTarget, &Override)> {
+        let first = (
+            OverrideTarget::of_writer("", None),
+            OverrideKind::State,
+            None,
+        );
+        let rows = self.entries.range(first..);
+        rows.map(|((target, ..), entry)| (target, entry))
+    }
+
+    /// All that the nodes replicate and store: the overrides, the writers, and the registered addresses.
     pub fn rows(&self) -> impl Iterator<Item = (&OverrideTarget, &Override)> {
         self.keyed_rows()
             .map(|((target, ..), entry)| (target, entry))

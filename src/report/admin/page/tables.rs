@@ -318,6 +318,7 @@ fn backend_table(
                     tr.folded[*is_folded] id=(format!("backend-{name}")) {
                         th scope="row" {
                             (backend.name)
+                            @if let Some(role) = backend.role() { " " small { "(" (role) ")" } }
                             div.address { (backend.address_text()) }
                             @for endpoint in &backend.endpoints {
                                 div.address {

@@ -200,6 +200,14 @@ pub(super) fn describe_unusable(why: Unusable) -> (&'static str, &'static str) {
             "does not accept connections",
             "start the program at the port in the backend's `address`; with a health `check` of that port, chinthe would mark the backend as down and use the others",
         ),
+        Unusable::Standby => (
+            "is not the writer",
+            "the writer changes when it is down for most nodes, or with `chinthe switch`",
+        ),
+        Unusable::Stale => (
+            "may be stale",
+            "`chinthe switch SERVICE/BACKEND` makes a stale server the writer, with the data that it has",
+        ),
         Unusable::NotTried => (
             "was not tried",
             "this service ties clients to one backend (the primary, or by stickiness); they get another backend only when that one is marked down or drained",

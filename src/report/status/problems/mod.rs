@@ -31,6 +31,7 @@ mod path_checks;
 mod service;
 mod storage;
 mod vip;
+mod writer;
 
 mod check;
 
@@ -202,6 +203,9 @@ problems! {
     ServiceWithoutBackend(service: String, backends: Excerpt<(String, Unusable)>, is_silent: bool) "service_without_backend" Degraded Gossiped after 0 s:
         "No backend of a service is usable, or all that get clients send no reply to them, or to repeated health checks at their port."
         => service::service_without_backend;
+    SeveralPrimaries(service: String, backends: Excerpt<String>) "several_primaries" Degraded Gossiped after 2 s:
+        "Several servers of a service with `balance = \"single\"` pass a check with `tests_role`."
+        => writer::several_primaries;
     NoMajority(cluster: String, majority: Majority) "no_majority" Degraded Kept after 0 s:
         "Too few nodes are present to hold a VIP."
         => cluster::no_majority;
@@ -289,6 +293,9 @@ problems! {
     ConfigurationDiffers(member: String, address: IpAddr, older: Option<String>) "configuration_differs" Degraded Kept after 5 s:
         "A node has another configuration."
         => cluster::configuration_differs;
+    WriterPending(service: String) "writer_pending" Degraded Gossiped after 5 s:
+        "The clients of a service with `balance = \"single\"` wait, because not all nodes have confirmed its writer."
+        => writer::writer_pending;
     TablesDiffer(member: String, table: String) "tables_differ" Degraded Gossiped after 0 s:
         "Two nodes of one version have kept different overrides or events for half a minute."
         => storage::tables_differ;
@@ -328,6 +335,12 @@ problems! {
     NodeEntryWrong(name: String, entry: WrongEntry) "node_entry_wrong" Note Kept after 5 s:
         "The configuration has a wrong address for a node, or a value for a name that no node has."
         => cluster::node_entry_wrong;
+    WritersDiverged(service: String) "writers_diverged" Note Kept after 0 s:
+        "Two writers of a service have had clients during a partition."
+        => writer::writers_diverged;
+    BackendStale(backend: BackendName) "backend_stale" Note Kept after 0 s:
+        "A writer has failed and was replaced. It is chosen again only after `chinthe switch` or `chinthe ready`."
+        => writer::backend_stale;
     BackendUnavailable(backend: BackendName, failure: CheckFailure) "backend_unavailable" Note Gossiped after 0 s:
         "A backend has another role than a check with `tests_role` asks for, and another one serves."
         => backend::backend_unavailable;
@@ -437,6 +450,9 @@ impl Problem {
             | Self::ForwardingBlocked { service, .. }
             | Self::ConnectionLimit { service, .. }
             | Self::PortFull { service }
+            | Self::SeveralPrimaries { service, .. }
+            | Self::WriterPending { service }
+            | Self::WritersDiverged { service }
             | Self::PathCheckBlocked { service, .. }
             | Self::ForwardingUncertain { service, .. } => SubjectKind::Service.named(service),
             Self::CheckFails { check, .. }
@@ -447,6 +463,7 @@ impl Problem {
             | Self::BackendDown { backend, .. }
             | Self::LookupFails { backend, .. }
             | Self::BackendRefuses { backend, .. }
+            | Self::BackendStale { backend }
             | Self::BackendUnavailable { backend, .. } => backend.into(),
             Self::PeerRefused { peer, .. } | Self::MemberMissing { peer } => {
                 SubjectKind::Member.named(&peer.name)

@@ -30,7 +30,7 @@ impl<'a> Examined<'a> {
         })
     }
 
-    fn name(self) -> BackendName {
+    pub(super) fn name(self) -> BackendName {
         BackendName::new(self.service.0, self.configured)
     }
 
@@ -192,6 +192,8 @@ pub(super) fn why_unusable(examined: Examined<'_>) -> Unusable {
         _ if backend.endpoints.is_empty() => Unusable::Empty,
         (_, Verdict::Down) => Unusable::Down,
         (_, Verdict::Unknown) => Unusable::Unchecked,
+        _ if backend.is_stale => Unusable::Stale,
+        _ if backend.is_standby => Unusable::Standby,
         _ if backend.weight == 0 => Unusable::ZeroWeight,
         _ if backend.is_drained_by_agent && configured.check.agent.is_some() => {
             Unusable::DrainedByAgent

@@ -9,6 +9,8 @@ mod backend;
 mod check;
 mod cluster;
 mod path_checks;
+mod writer;
+
 mod service;
 mod storage;
 mod vip;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use super::backend::{self, Examined};
 use super::context::Search;
+use super::writer::find_writer_problems;
 use crate::status::incidents::TURNED_AWAY;
 use crate::status::phrases::Excerpt;
 use crate::status::problem_details::FullBackends;
@@ -12,7 +13,7 @@ use crate::status::snapshot::Snapshot;
 use chinthe_config as config;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_core::{
-    BackendId, BackendObservation, Balance, EndpointId, ServiceObservation, Tracked,
+    Admission, BackendId, BackendObservation, Balance, EndpointId, ServiceObservation, Tracked,
 };
 
 pub(super) fn find_service_problems(
@@ -23,6 +24,7 @@ pub(super) fn find_service_problems(
     let backends = || Examined::all(configured, service);
     backends().for_each(|backend| backend::find_address_problems(search, backend));
     backends().for_each(|backend| backend::find_down_backend(search, backend));
+    find_writer_problems(search, configured, service);
     // A node that waits beside a replica is meant to have no backend, so the rest doesn't apply.
     if backends().any(Examined::belongs_elsewhere)
         && !serves_vip_that_needs_primary(search, configured)
@@ -173,7 +175,11 @@ fn lacks_working_backend(service: &ServiceObservation, gets_clients: bool) -> bo
     };
     let is_healthy = service.is_healthy;
 
-    if is_healthy == Some(true) && service.backends.iter().all(works) {
+    if is_healthy == Some(true) && service.writer.is_none() && service.backends.iter().all(works) {
+        return false;
+    }
+    // The lack of a majority is a problem of its own.
+    if (service.writer).is_some_and(|writer| writer.admission == Admission::CutOff) {
         return false;
     }
     let pool = &service.pool;

@@ -216,15 +216,11 @@ pub(super) const BACK: &[Row] = &[
         ),
         "stick/on/src stick/match/src stick/store-request/src stick/on/payload_lv(43,1) stick/store-response/payload_lv(43,1)",
     ),
-    // `service` makes the other servers backups.
+    // `service` sets the options, because this decides before `balance`.
     (
         Approximates(
-            |words, options| {
-                matches!(words, [] | ["table", _])
-                    && options.set(key::SERVICE_WHEN_BACKEND_RETURNS, "close")
-                    && options.set(key::SERVICE_WHEN_BACKEND_DOWN, "close")
-            },
-            "all clients get the first server that is up, and the others are `backup`. Unlike haproxy, chinthe fails back when a server returns; `when_backend_returns = \"close\"` then closes the connections to its replacement, so that there is one writer",
+            |words, _| matches!(words, [] | ["table", _]),
+            "with `balance = \"single\"`, all nodes send all clients to one server, and close the connections to the former one. Remove `rejoin` unless a failed server catches up by itself",
         ),
         "stick/on/dst",
     ),

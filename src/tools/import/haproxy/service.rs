@@ -506,8 +506,12 @@ fn service(
         if back_lines
             .iter()
             .any(|line| line.after(0).take(3).eq(["stick", "on", "dst"]))
+            && !service.use_one_writer()
         {
-            service.use_one_backend_at_a_time();
+            service.disable(
+                "`stick on dst` needs a `server` line for each server",
+                report,
+            );
         }
         if has_static_weights(&back_lines) {
             remove_slow_starts(&mut service, report);

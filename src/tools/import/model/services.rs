@@ -168,13 +168,20 @@ impl Service {
         }
     }
 
-    /// Makes all backends but the first one backups. Those that were backups before come last.
-    pub(crate) fn use_one_backend_at_a_time(&mut self) {
+    /// Gives the service one writer, with the backups last. Returns `false` if a backend is not one server.
+    pub(crate) fn use_one_writer(&mut self) -> bool {
+        self.options.set(key::SERVICE_BALANCE, "single");
+        // haproxy also chooses a server again that has failed before.
+        self.options.set(key::SERVICE_REJOIN, true);
         self.backends
             .sort_by_key(|backend| backend.options.get(key::SERVICE_BACKEND_BACKUP).is_some());
-        for backend in self.backends.iter_mut().skip(1) {
-            backend.options.set(key::SERVICE_BACKEND_BACKUP, true);
+        for backend in &mut self.backends {
+            backend.options.remove(key::SERVICE_BACKEND_BACKUP);
         }
+        self.backends.iter().all(|backend| {
+            let address = backend.options.text(key::SERVICE_BACKEND_ADDRESS);
+            address.is_some_and(|address| !address.starts_with('_'))
+        })
     }
 
     pub(crate) fn is_udp(&self) -> bool {

@@ -230,6 +230,9 @@ fn change_backend(recording: &mut Recording) {
     recording.backend("the backend has another role", |backend| {
         backend.has_other_role = true;
     });
+    recording.backend("the backend is the writer", |backend| {
+        backend.is_writer = Some(true);
+    });
     recording.backend("the backend is in drain", |backend| {
         backend.admin = AdminState::Drain;
     });

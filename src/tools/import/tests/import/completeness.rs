@@ -136,6 +136,11 @@ listen mysql
  bind *:3306
  option mysql-check user haproxy
  server s 10.0.0.3:3306 check
+listen writer
+ bind *:5432
+ stick-table type ip size 1
+ stick on dst
+ server s 10.0.0.3:5432 check
 listen script
  bind *:82
  option external-check

@@ -583,10 +583,10 @@ fn a_local_log_of_connections_that_stops_is_a_task_for_the_operator() {
 }
 
 #[test]
-fn stick_on_dst_becomes_one_writer_and_the_failback_is_reported() {
+fn stick_on_dst_becomes_one_writer_with_the_backups_last() {
     let servers = " server c 10.0.0.5:80 check backup\n server a 10.0.0.3:80 check\n server b 10.0.0.4:80 check";
     let imported = listen(&format!(
-        " stick-table type ip size 1\n stick on dst\n{servers}"
+        " stick-table type ip size 1\n stick on dst\n balance leastconn\n{servers}"
     ));
     let service = only_service(&imported);
     let backends: Vec<_> = service
@@ -594,10 +594,10 @@ fn stick_on_dst_becomes_one_writer_and_the_failback_is_reported() {
         .iter()
         .map(|backend| (&*backend.name, backend.backup))
         .collect();
-    assert_eq!(backends, [("a", false), ("b", true), ("c", true)]);
-    assert!(service.close_when_backend_returns && service.close_when_backend_down);
+    assert_eq!(backends, [("a", false), ("b", false), ("c", false)]);
+    assert!(service.balance == chinthe_config::Balance::Single && service.rejoin);
     assert!(
-        matches!(&remarks(&imported, Severity::LeftOut)[..], [line] if line.contains("when_backend_returns"))
+        matches!(&remarks(&imported, Severity::LeftOut)[..], [line] if line.contains("rejoin"))
     );
     assert_eq!(
         config(&listen(&format!(" stick on dst if FALSE\n{servers}"))).disabled_services,
