@@ -16,6 +16,7 @@ mod registration;
 mod shape;
 mod table;
 mod theirs;
+mod writer;
 
 use std::env;
 use std::path::PathBuf;

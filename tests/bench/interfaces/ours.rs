@@ -123,6 +123,9 @@ pub(crate) fn measure(
     })?;
     meter.record_memory()?;
     meter.time("upgrade", |_| Ok(with_file("upgrade")))?;
+    if shape.backends <= 1000 && run(command("help switch")).is_ok() {
+        crate::writer::measure(&lab, holder, &shape.chinthe(1), &mut meter, plan)?;
+    }
     // The group needs room beside the other backends, and an earlier version lacks the command.
     if shape.backends <= 1000 && run(command("help add")).is_ok() {
         crate::registration::measure(&lab, holder, &shape.chinthe(1), &mut meter, plan)?;
