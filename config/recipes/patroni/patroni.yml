@@ -41,3 +41,8 @@ postgresql:
     - host replication replicator 192.168.56.0/24 scram-sha-256
   parameters:
     unix_socket_directories: /var/run/postgresql
+    # A node that loses its power closes no connection. These end its sessions after about 20 s, and free their locks.
+    tcp_keepalives_idle: 10
+    tcp_keepalives_interval: 3
+    tcp_keepalives_count: 3
+    tcp_user_timeout: 20000

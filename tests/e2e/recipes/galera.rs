@@ -29,6 +29,8 @@ wsrep_provider_options = gcache.size=8M
 const DEFAULTS: &str = "--defaults-file=/run/chinthe/my.cnf";
 
 const SHOP: &str = "CREATE DATABASE shop; CREATE TABLE shop.numbers (n integer PRIMARY KEY); \
+                    CREATE TABLE shop.counter (id integer PRIMARY KEY, n integer); \
+                    INSERT INTO shop.counter VALUES (1, 0); \
                     CREATE USER shop IDENTIFIED BY 'shop'; GRANT ALL ON shop.* TO shop";
 
 /// The client of an application.
@@ -75,6 +77,7 @@ pub(super) fn has_one_writer_and_keeps_every_acknowledged_write(sandbox: Sandbox
     };
     lab.nodes().iter().try_for_each(Node::start)?;
     await_well(&lab)?;
+    let deadlocks = lab.logs().join("deadlocks");
     let insert = "INSERT INTO numbers VALUES ($NUMBER); SELECT @@wsrep_node_name";
     let writer = Client::start(&lab, "writer", &format!("{CLIENT} -e \"{insert}\""))?;
     let query = |statement: &str| -> Result<Command, Box<dyn Error>> {
@@ -115,6 +118,27 @@ pub(super) fn has_one_writer_and_keeps_every_acknowledged_write(sandbox: Sandbox
         accept_packets(ha1.machine())?;
         await_well(&lab).map(drop)
     })?;
+    writer.await_answers(["ha2".into()])?;
+    // Each client changes the same row, so one at a second writer would get a deadlock.
+    let update = "UPDATE counter SET n = n + 1";
+    let script = format!(
+        "! {CLIENT} -e \"{update}\" 2>&1 | grep Deadlock >> {}",
+        deadlocks.display()
+    );
+    let rivals = [
+        Client::start(&lab, "first", &script)?,
+        Client::start(&lab, "second", &script)?,
+    ];
+    work_through(
+        &[&writer, &rivals[0], &rivals[1]],
+        "an operator switches back",
+        || {
+            ha2.command().args(["switch", "writer/ha1"]).succeed()?;
+            Ok(())
+        },
+    )?;
+    drop(rivals);
+    assert_eq!(fs::read_to_string(&deadlocks)?, "");
     writer.await_answers(["ha1".into()])?;
     assert_eq!(
         session.wait_with_output()?.status.code(),

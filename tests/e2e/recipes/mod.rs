@@ -13,6 +13,7 @@ mod http;
 mod kubernetes;
 mod lvs;
 mod patroni;
+mod postgresql;
 
 use std::error::Error;
 use std::os::unix::fs::PermissionsExt;
@@ -55,6 +56,9 @@ pub(crate) const TESTS: &[Test] = &[
         .long()
         .within(LIMIT),
     test_fn!(patroni::keeps_every_acknowledged_write_and_idle_sessions)
+        .long()
+        .within(LIMIT),
+    test_fn!(postgresql::gives_the_former_primary_no_write_and_frees_the_locks_of_a_dead_node)
         .long()
         .within(LIMIT),
     test_fn!(galera::has_one_writer_and_keeps_every_acknowledged_write)
