@@ -107,10 +107,11 @@ Examples:
     Lab(LabArguments),
     /// Show nodes, VIPs, backends, overrides and problems
     #[command(after_help = "\
-Exit status: 0 no problems, 1 no answer, 3 there are problems.
+Exit status: 0 no problems, 1 no answer or unknown name, 3 there are problems.
 
 Examples:
   chinthe status
+  chinthe status myweb
   chinthe status --watch
   chinthe status --json --admin http://192.168.56.22:7781")]
     Status(StatusArguments),
@@ -509,6 +510,9 @@ pub(super) struct LabArguments {
 
 #[derive(Debug, Args)]
 pub(super) struct StatusArguments {
+    /// Only this service and its VIPs, also for the exit status
+    #[arg(value_name = "SERVICE")]
+    pub(super) service: Option<String>,
     /// Show the status with rates every second until Ctrl-C; with `--json` one line each time
     #[arg(long, short)]
     pub(super) watch: bool,

@@ -9,7 +9,7 @@ use super::arguments::StatusArguments;
 use crate::output::Screen;
 use crate::output::{print, print_if_open, print_report, print_styled};
 use chinthe_config::ErrorReport;
-use chinthe_report::admin::{AdminServer, fetch_status, fetch_status_json, fetch_status_of};
+use chinthe_report::admin::{AdminServer, fetch_service_status, fetch_status_json};
 use chinthe_report::status::{Status, text};
 
 /// The exit status if the cluster has a problem.
@@ -20,17 +20,18 @@ const CLEAR: &str = "\x1b[H\x1b[J";
 
 pub(super) fn run(arguments: &StatusArguments) -> Result<ExitCode, ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
+    let service = arguments.service.as_deref();
     if arguments.watch {
-        // A wrong target is an error, unlike a node that stops answering.
-        fetch_status_of(&target, "")?;
-        return watch(&target, arguments.json);
+        // A wrong target or name is an error, unlike a node that stops answering.
+        fetch_status_json(&target, service)?;
+        return watch(&target, service, arguments.json);
     }
     let is_degraded = if arguments.json {
-        let (json, is_degraded) = fetch_status_json(&target)?;
+        let (json, is_degraded) = fetch_status_json(&target, service)?;
         print(&json)?;
         is_degraded
     } else {
-        let status = fetch_status(&target)?;
+        let status = fetch_service_status(&target, service)?;
         let width = Screen::of(&io::stdout()).width;
         print_report(&text::render(&status, None, width))?;
         status.is_degraded()
@@ -44,18 +45,22 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<ExitCode, ErrorReport> 
 
 /// Prints the status until the reader closes the pipe. While the node doesn't answer, the error
 /// takes the place of the status.
-fn watch(target: &AdminServer, as_json: bool) -> Result<ExitCode, ErrorReport> {
+fn watch(
+    target: &AdminServer,
+    service: Option<&str>,
+    as_json: bool,
+) -> Result<ExitCode, ErrorReport> {
     let mut earlier: Option<(Status, Instant)> = None;
     loop {
         let screen = Screen::of(&io::stdout());
         let shown = if as_json {
-            match fetch_status_json(target) {
+            match fetch_status_json(target, service) {
                 // JSON has line breaks only between its values.
                 Ok((json, _)) => json.lines().map(str::trim_start).collect(),
                 Err(error) => serde_json::json!({ "error": error.to_string() }).to_string(),
             }
         } else {
-            match fetch_status(target) {
+            match fetch_service_status(target, service) {
                 Ok(status) => {
                     let since = earlier.as_ref().map(|(status, at)| (status, at.elapsed()));
                     let text = text::render(&status, since, screen.width);

@@ -184,7 +184,7 @@ impl<E: Table> Endpoint<E> {
                     self.overrides.fetch_at_once(id.from);
                 }
             }
-            Subject::Clients | Subject::Reload => {
+            Subject::Clients | Subject::Traffic | Subject::Reload => {
                 let body = body.to_vec();
                 self.actions
                     .push_back(Action::Answer(Question { id, body }));
@@ -286,7 +286,7 @@ impl<E: Table> Endpoint<E> {
                     }
                 }
             }
-            Subject::Clients | Subject::Reload => {
+            Subject::Clients | Subject::Traffic | Subject::Reload => {
                 let answers = answers.map(|(node, answer)| (node, answer.map(|one| one.bytes)));
                 self.actions
                     .push_back(Action::Deliver(id, answers.collect()));

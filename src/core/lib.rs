@@ -25,6 +25,7 @@
 //! | `vip` | [`Vips`]: the state machine of each VIP on this node (`vip/STATES.md`), and its ring |
 //! | `limits` | this node's share of each backend's `max_connections` |
 //! | `connection_probes` | when TCP looks for dead connections |
+//! | `silence` | [`Silences`]: which backends reply to the clients of no node |
 //! | `path_check_plan` | which path checks this node runs, and how often |
 //! | `waiting_clients` | the resets for the clients of a dead node |
 //! | `overrides` | when the operators' overrides apply, and when one ends |
@@ -48,6 +49,8 @@ mod vip;
 pub mod limits;
 
 mod connection_probes;
+
+mod silence;
 
 mod path_check_plan;
 
@@ -73,6 +76,7 @@ pub use self::services::{
     Backend, BackendObservation, CheckObservation, Endpoint, EndpointObservation, Health,
     HealthInput, MemberVerdicts, ObservedBackends, Service, ServiceObservation, Services,
 };
+pub use self::silence::{SavedSilences, SilenceReport, Silences};
 pub use self::vip::{CandidateObservation, Holders, VipInput, VipInstance, VipObservation, Vips};
 pub use chinthe_election::members::{
     Absence, BLOCKED_INTERVALS, ConfiguredNode, Member, MemberObservation, MemberState,

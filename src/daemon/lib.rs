@@ -30,6 +30,7 @@
 //! | `storage` | the state directory |
 //! | `services` | the proxy's listeners, the forwarder, path checks, draining |
 //! | `clients` | the questions about clients to all nodes, and their answers |
+//! | `traffic` | the question about the last minute to all nodes |
 //! | `background` | the thread for admin server, signals and the task of `reload`; the inbox of the control loop |
 //! | `driver` | the control loop |
 //! | `start` | the process from its start to its end |
@@ -55,6 +56,8 @@ mod storage;
 mod services;
 
 mod clients;
+
+mod traffic;
 
 mod background;
 

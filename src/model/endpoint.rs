@@ -18,6 +18,15 @@ pub struct BackendId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CheckId(pub u64);
 
+/// What the clients of one node have got from one address of a backend, since the last such report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplyEvidence {
+    /// The address has sent a byte to a client.
+    pub has_replied: bool,
+    /// How many clients it has left without a reply after its last byte.
+    pub unanswered: u64,
+}
+
 /// One address of one backend. Several backends of a service can have the same address, for example
 /// a database server as a replica and as the primary.
 ///

@@ -1,6 +1,6 @@
 //! The handle by which the daemon starts, changes, observes and stops the workers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
@@ -25,6 +25,7 @@ use crate::limits::descriptors::DescriptorBudget;
 use crate::model::clock::now;
 use crate::model::plan::{MovedService, Plan, ServiceIndex};
 use crate::model::record::{ConnectionRecord, OpenConnection};
+use crate::model::reply_times::ReplyTimes;
 use crate::model::report::ProxyReport;
 use crate::ports::SourcePorts;
 use crate::ports::range::PortRange;
@@ -34,7 +35,10 @@ use crate::worker::Worker;
 use crate::worker::inbox::{WorkerCount, WorkerInbox, is_closed};
 use crate::worker::scan::Task;
 use chinthe_config::{self as config, IpNet, SampledClient};
-use chinthe_model::{BackendId, BackendLoads, BackendShares, ClientOrders, Pools, ServiceId, Time};
+use chinthe_model::{
+    BackendId, BackendLoads, BackendShares, ClientOrders, EndpointId, Pools, ReplyEvidence,
+    ServiceId, Time,
+};
 
 /// The listeners that change together with a [`Plan`].
 #[derive(Debug, Default)]
@@ -356,6 +360,36 @@ impl Proxy {
         self.service_table().refusals()
     }
 
+    /// The times to the first byte since the last call. A backend occurs once for each of its addresses.
+    pub fn take_reply_times(&self) -> Vec<(BackendId, ReplyTimes)> {
+        // The control loop needs the table too, so the buckets are read without its lock.
+        let used: Vec<_> = (self.service_table().addresses())
+            .filter(|(_, load, _)| load.reply_times.has_new())
+            .map(|(id, load, _)| (id.backend, Arc::clone(load)))
+            .collect();
+        (used.into_iter())
+            .map(|(id, load)| (id, load.reply_times.take()))
+            .collect()
+    }
+
+    /// The addresses that have replied since the last call, or have failed to. Without those of the
+    /// services with `replies = false`.
+    pub fn take_reply_evidence(&self) -> Vec<(EndpointId, ReplyEvidence)> {
+        let table = self.service_table();
+        let news = table.addresses().filter_map(|(id, load, service)| {
+            let evidence = load.unanswered_streak.take_evidence()?;
+            service.replies.then_some((id, evidence))
+        });
+        news.collect()
+    }
+
+    /// Lets the `silent` addresses lose most of their clients, and gives all others their share back.
+    pub fn set_silent(&self, silent: &BTreeSet<EndpointId>) {
+        for (id, load, _) in self.service_table().addresses() {
+            load.unanswered_streak.set_silent(silent.contains(&id));
+        }
+    }
+
     /// All counters since the start, summed over the workers.
     pub fn counters(&self) -> Counters {
         self.sum_counters(|worker| worker.backend_ids().collect())
@@ -381,7 +415,6 @@ impl Proxy {
         for counters in &table.counters {
             counters.add_backends_to(&mut sum.backends);
         }
-        sum.unanswered_streaks = table.unanswered_streaks().collect();
         sum.addresses = table
             .traffic()
             .filter(|(_, traffic)| *traffic != Traffic::default())

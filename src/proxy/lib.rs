@@ -104,9 +104,9 @@ pub use model::plan::{Plan, ServicePlan};
 pub use model::record::{
     Bytes, CloseReason, ConnectionRecord, LoggedService, OpenConnection, Served,
 };
+pub use model::reply_times::ReplyTimes;
 pub use model::report::{ConnectFailure, ProxyReport, Rejection};
 pub use model::source::{Source, SourceLimits};
-pub use model::unanswered::UnansweredStreak;
 pub use socket::listener::{
     check_congestion_control, check_port_is_free, listen, listen_udp, prepare_listener,
 };

@@ -25,6 +25,8 @@ pub enum Subject {
     Turn,
     /// The node's clients and connections.
     Clients,
+    /// The node's traffic of the last minute.
+    Traffic,
     /// A step of a reload.
     Reload,
 }

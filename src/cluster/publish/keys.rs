@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::encoding::{Json, Slots, Text};
-use chinthe_core::{CheckId, NodeRecord, OverrideStamp};
+use chinthe_core::{CheckId, NodeRecord, OverrideStamp, SilenceReport};
 
 macro_rules! keys {
     ($($(#[$doc:meta])* $constant:ident: $kind:ty = $name:literal;)*) => {
@@ -47,6 +47,8 @@ keys! {
     PROBLEMS: Slots<serde_json::Value, 10> = "pb/";
     /// The id of each service and backend that has had connections, with the open ones and their total.
     CONNECTIONS: Slots<Vec<(u64, u64, u64)>, 16> = "work/";
+    /// The clients without a reply, and the last reply, of each address of a backend that may be silent.
+    SILENCES: Slots<Vec<SilenceReport>, 4> = "mute/";
     /// The fingerprint of the table of overrides.
     OVERRIDES: Json<u64> = "fp-overrides";
     /// The fingerprint of the table of events.

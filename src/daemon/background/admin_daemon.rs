@@ -11,6 +11,8 @@ use crate::background::inbox::{DriverNotification, InboxSender};
 use crate::clients::ClusterClients;
 use crate::reload::{LoopRequest, ReloadRequest, ReloadRequestSender};
 use crate::roster::scrape_targets;
+use crate::setup::errors::find_name;
+use crate::traffic::TrafficExchange;
 use crate::upgrade::Requester;
 use chinthe_config::{Access, ErrorReport, Token};
 use chinthe_core::OverrideTarget;
@@ -23,7 +25,7 @@ use chinthe_report::admin::{
 use chinthe_report::observe::{list_overrides, member_statuses};
 use chinthe_report::reporter::StatusObserver;
 use chinthe_report::status::{
-    ClientFilter, ClientList, ConnectionList, Member, Snapshot, Status, Summary,
+    ClientFilter, ClientList, ClusterTraffic, ConnectionList, Member, Snapshot, Status, Summary,
 };
 use chinthe_report::telemetry::{
     DaemonCounters, Event, MetricsFormat, TAKEOVER_EVENTS, Tracing, log,
@@ -36,6 +38,7 @@ const FRESH: Duration = Duration::from_millis(5);
 pub(crate) struct AdminDaemon {
     pub(crate) observer: Arc<StatusObserver>,
     pub(crate) clients: ClusterClients,
+    pub(crate) traffic: TrafficExchange,
     pub(crate) driver: InboxSender,
     pub(crate) reload_requests: ReloadRequestSender,
     pub(crate) launcher: Arc<Launcher>,
@@ -66,6 +69,26 @@ impl Daemon for AdminDaemon {
             .latest_snapshot()
             .map(|latest| self.observer.build_status_of_backend(&latest, name))
             .unwrap_or_default()
+    }
+
+    fn status_of_service(&self, name: &str) -> Listed<Status> {
+        let latest = (self.observer.latest_snapshot()).ok_or("the node is starting")?;
+        let config = &latest.snapshot.node.config;
+        let own = config.services.iter().map(|service| &service.name);
+        // A witness keeps the names of the services only with their backends.
+        let witnessed = config.disabled_backends.iter().map(|(service, _)| service);
+        let names = own.chain(witnessed).chain(&config.disabled_services);
+        find_name("service", name, names.map(String::as_str))?;
+        let vips = config.vips_of(chinthe_wire::service_id(name));
+        let vips: Vec<_> = vips.map(|vip| vip.name.as_str()).collect();
+        let mut status = self.observer.build_status(&latest);
+        status.narrow_to_service(name, &vips);
+        Ok(status)
+    }
+
+    fn traffic(&self) -> oneshot::Receiver<Arc<ClusterTraffic>> {
+        let traffic = self.traffic.clone();
+        spawn(async { Some(traffic.collect().await) })
     }
 
     fn members(&self) -> Vec<Member> {

@@ -308,7 +308,7 @@ fn own_answer(observer: &StatusObserver, question: &Question) -> Option<Answer> 
 }
 
 /// The other nodes that may have clients, and whether each one runs.
-fn other_nodes(latest: &Published) -> impl Iterator<Item = (String, bool)> {
+pub(crate) fn other_nodes(latest: &Published) -> impl Iterator<Item = (String, bool)> {
     let cluster = &latest.snapshot.core.cluster;
     let expected = cluster
         .roster

@@ -33,6 +33,7 @@ mod overrides;
 mod own_address;
 mod refusals;
 mod reload;
+pub(crate) mod silence;
 mod sockets;
 pub(crate) mod upgrade;
 
@@ -87,6 +88,7 @@ pub(super) struct Driver {
     pub(super) network: ClusterNetwork,
     pub(super) services: Services,
     pub(super) health: HealthThread,
+    pub(super) silence: silence::SilentBackends,
     pub(super) storage: Storage,
     pub(super) commands: PendingCommands,
     pub(super) wall_clock: ClockStepWatch,
@@ -251,6 +253,10 @@ impl Driver {
             .repeat_due_notify_commands(self.core.node(), self.core.holders(), &self.node);
         self.send_due_diagnostic_orders_to_guard();
         self.store_overrides();
+        let (proxy, directory) = (&self.services.proxy, self.network.view.directory());
+        if let Some(values) = self.silence.update_if_due(proxy, directory, clock::now()) {
+            self.network.gossip.publish(values);
+        }
         self.publish_state_if_idle();
         self.answer_confirmed_commands();
         self.leave_gossip_if_due();
@@ -678,6 +684,7 @@ impl Driver {
             others: self.network.others.clone(),
             cluster_started: view.started(),
             incidents: report.incidents.clone(),
+            silent: Arc::clone(&self.silence.verdict),
             local_connections: guard.local_connections.clone(),
             vips: core
                 .vips()

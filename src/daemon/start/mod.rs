@@ -20,6 +20,7 @@ use crate::clients::ClusterClients;
 use crate::driver::confirmations::PendingCommands;
 use crate::driver::health::HealthThread;
 use crate::driver::network::ClusterNetwork;
+use crate::driver::silence::SilentBackends;
 use crate::driver::upgrade::Inheritance;
 use crate::driver::{Driver, DriverExit};
 use crate::link;
@@ -32,6 +33,7 @@ use crate::setup::errors::{RunError, out_of_resources_at_start_error};
 use crate::setup::kernel::log_missing_features;
 use crate::setup::validation::{check_congestion_control, find_user};
 use crate::storage::{LastWrite, StateDirectory, Storage, StoredState};
+use crate::traffic::TrafficExchange;
 use crate::upgrade::{
     self, IncomingConnections, InheritedFromOldDaemon, UpgradeLink, UpgradeMessage,
 };
@@ -380,6 +382,7 @@ fn start_parts(
         observer: Arc::clone(&observer),
         link: link.clone(),
     };
+    let traffic = TrafficExchange::new(Arc::clone(&observer), link.clone());
     let (reload_requests, requests) = reload_request_channel();
     let inbox_of_reloads = inbox_sender.clone();
     let reloads = ReloadTask {
@@ -396,6 +399,7 @@ fn start_parts(
         pause: admin.pause.subscribe(),
         observer: Arc::clone(&observer),
         clients: clients.clone(),
+        traffic: traffic.clone(),
         driver: inbox_sender.clone(),
         reload_requests: reload_requests.clone(),
         tracing,
@@ -412,7 +416,9 @@ fn start_parts(
             names,
         },
         run_link: Box::pin(run_link),
-        answer_questions: Box::pin(clients.serve()),
+        answer_questions: Box::pin(async {
+            tokio::join!(clients.serve(), traffic.serve());
+        }),
         observer,
         summaries,
         seed_names: network.seed_names.subscribe(),
@@ -432,6 +438,7 @@ fn start_parts(
         admin,
         report,
         storage,
+        silence: SilentBackends::default(),
         commands: PendingCommands::default(),
         wall_clock: ClockStepWatch::default(),
         adoption: KeepalivedAdoption::default(),

@@ -156,7 +156,7 @@ mod tests {
     use super::*;
     use crate::balance::pools::BalancedPool;
     use crate::limits::load::TargetLoad;
-    use chinthe_model::{BackendId, Balance, Pool, Time};
+    use chinthe_model::{BackendId, Balance, Pool};
 
     const SERVICE: ServiceIndex = ServiceIndex::at(0);
 
@@ -262,7 +262,7 @@ mod tests {
             let load = TargetLoad::default();
             let streak = &load.unanswered_streak;
             match kinds[target.backend.0 as usize] {
-                's' => (0..20).for_each(|n| streak.add_one(Time::from_nanos(n * 1_000_000_000))),
+                's' => streak.set_silent(true),
                 'n' => {}
                 _ => streak.end(),
             }

@@ -19,7 +19,6 @@ use crate::limits::sources::SourceCounts;
 use crate::model::clock::now;
 use crate::model::plan::{MovedService, Plan, ServiceIndex, ServicePlan};
 use crate::model::routes::Routes;
-use crate::model::unanswered::UnansweredStreak;
 use chinthe_model::{
     BackendId, BackendLoads, BackendShares, EndpointId, Pool, Pools, ServiceId, Time,
 };
@@ -403,11 +402,14 @@ impl ServiceTable {
         })
     }
 
-    pub(crate) fn unanswered_streaks(
+    /// What the workers share of each address, with the plan of its service.
+    pub(crate) fn addresses(
         &self,
-    ) -> impl Iterator<Item = (EndpointId, UnansweredStreak)> {
-        let endpoints = self.endpoints.iter();
-        endpoints.filter_map(|(id, shared)| Some((*id, shared.load.unanswered_streak.get()?)))
+    ) -> impl Iterator<Item = (EndpointId, &Arc<TargetLoad>, &ServicePlan)> {
+        self.endpoints.iter().map(|(id, shared)| {
+            let plan: &ServicePlan = &self.entries[shared.service.position()].plan;
+            (*id, &shared.load, plan)
+        })
     }
 
     /// Removes the endpoints that neither pools nor connections refer to. The addresses of a name can

@@ -11,7 +11,6 @@ use crate::model::ending::Ending;
 use crate::model::plan::Plan;
 use crate::model::record::Bytes;
 use crate::model::report::{ConnectFailure, Rejection};
-use crate::model::unanswered::UnansweredStreak;
 use chinthe_config::{Forward, Service, Transport};
 use chinthe_model::{BackendId, EndpointId, ServiceId};
 
@@ -26,8 +25,6 @@ pub struct Counters {
     pub backends: BTreeMap<BackendId, BackendCounters>,
     /// The addresses of backends that have had connections, each since its backend has it.
     pub addresses: BTreeMap<EndpointId, Traffic>,
-    /// The addresses of backends that have not replied to their last clients.
-    pub unanswered_streaks: BTreeMap<EndpointId, UnansweredStreak>,
     /// The addresses of backends that have reached their limit in the cluster: the agent's, or else the configured one.
     pub full_endpoints: BTreeSet<EndpointId>,
     /// Number of workers.
@@ -151,7 +148,8 @@ pub struct BackendCounters {
     #[serde(rename = "ends")]
     pub endings: Counts<Ending, { Ending::VARIANTS.len() }>,
     /// TCP connections that have sent the backend something, and that either side has ended without a
-    /// byte from it. The number falls if a backend replies after the client has ended its stream.
+    /// byte from it. A client that gives up within a second doesn't count. The number falls if a backend
+    /// replies after the client has ended its stream.
     pub unanswered: u64,
     /// TCP connections on which the backend has sent a first byte.
     pub replies: u64,
@@ -163,13 +161,6 @@ impl BackendCounters {
     /// Connections that the backend has reset.
     pub fn resets(&self) -> u64 {
         self.endings[Ending::BackendReset as usize]
-    }
-
-    /// The mean time to the backend's first byte. `None` before its first reply.
-    pub fn mean_reply_time(&self) -> Option<Duration> {
-        self.reply_microseconds
-            .checked_div(self.replies)
-            .map(Duration::from_micros)
     }
 }
 

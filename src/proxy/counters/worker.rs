@@ -73,9 +73,7 @@ pub(crate) struct TargetCounters {
 impl TargetCounters {
     pub(crate) fn count_unanswered(&self) {
         self.backend.unanswered.add(1);
-        self.load
-            .unanswered_streak
-            .add_one(crate::model::clock::now());
+        self.load.unanswered_streak.add_one();
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
+use crate::model::reply_times::SharedReplyTimes;
 use crate::model::unanswered::SharedUnansweredStreak;
 use chinthe_model::{BackendShare, PoolTarget};
 
@@ -46,6 +47,7 @@ pub(crate) struct TargetLoad {
     /// The connections that were established.
     pub(crate) total: Load,
     pub(crate) unanswered_streak: SharedUnansweredStreak,
+    pub(crate) reply_times: SharedReplyTimes,
     places: AtomicUsize,
     elsewhere: AtomicUsize,
     draining: AtomicUsize,
@@ -58,6 +60,7 @@ impl Default for TargetLoad {
             connections: Load::default(),
             total: Load::default(),
             unanswered_streak: SharedUnansweredStreak::default(),
+            reply_times: SharedReplyTimes::default(),
             places: usize::MAX.into(),
             elsewhere: 0.into(),
             draining: 0.into(),

@@ -8,8 +8,8 @@ use strum::{IntoStaticStr, VariantArray};
 use super::record::{Bytes, CloseReason};
 
 /// A client that closes after this time without a reply has given up. One that expects no reply
-/// closes at once.
-const NO_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// closes at once, and so does a test of the port.
+pub(crate) const NO_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection counts as unanswered after this time without the first reply, although it stays open.
 /// Otherwise a hung backend with patient clients would be noticed only after `timeout.server`.
@@ -50,6 +50,9 @@ pub(crate) enum Reply {
     /// The client has also ended its stream, or has waited for [`LONGEST_REPLY_TIME`]. A backend that hangs
     /// would keep the connection open until a timeout. So the connection already counts as unanswered.
     Missed,
+    /// The client has ended its stream within [`NO_REPLY_TIMEOUT`] of its first bytes. That says nothing
+    /// about the backend, unless that neither replies nor closes until a timeout.
+    Waived,
     /// The backend has sent the last bytes.
     Received,
     /// The backend has sent bytes, but the client has sent the last ones.
@@ -67,14 +70,17 @@ impl Reply {
             Self::NotAsked | Self::Received if bytes.received == 0 => self,
             Self::NotAsked | Self::Awaited if has_client_ended => Self::Missed,
             Self::NotAsked | Self::Awaited => Self::Awaited,
-            Self::Missed => self,
+            Self::Missed | Self::Waived => self,
             Self::Received | Self::AwaitedAgain => Self::AwaitedAgain,
         }
     }
 
     /// Whether the client has sent the last bytes.
     pub(crate) fn is_outstanding(self) -> bool {
-        matches!(self, Self::Awaited | Self::Missed | Self::AwaitedAgain)
+        matches!(
+            self,
+            Self::Awaited | Self::Missed | Self::Waived | Self::AwaitedAgain
+        )
     }
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod ending;
 pub(crate) mod hello;
 pub(crate) mod plan;
 pub(crate) mod record;
+pub(crate) mod reply_times;
 pub(crate) mod report;
 pub(crate) mod routes;
 pub(crate) mod source;

@@ -1,83 +1,83 @@
-//! The connections that one address of a backend has left without a reply since its last byte.
+//! Whether one address of a backend replies to its clients. The workers collect the evidence, and the
+//! core decides whether the address is *silent*.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
-use chinthe_model::Time;
-
-/// TCP connections in a row that have sent a server something, and have got no byte from it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct UnansweredStreak {
-    /// How many earlier streaks the server has ended by sending data on any connection.
-    pub number: u64,
-    /// The length of this streak.
-    pub connections: u64,
-}
-
-impl UnansweredStreak {
-    /// A server is *silent* if it accepts connections but doesn't reply. That takes at least this many
-    /// unanswered connections in a row.
-    pub const SILENT_CONNECTIONS: u64 = 10;
-    /// The unanswered connections of a silent server are spread over at least this time. That excludes
-    /// a single burst, such as that of a port scanner.
-    pub const SILENT_TIME: Duration = Duration::from_secs(10);
-}
+use chinthe_model::{ReplyEvidence, Time};
 
 /// A silent server still gets one of this many clients of its service. Only they can show that it
 /// replies again.
 const CLIENTS_PER_SAMPLE: usize = 10;
 /// The shortest time between two such clients.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// A server that has left this many clients in a row without a reply gets none of a silent one.
+const DOUBTFUL_STREAK: u64 = 10;
 
-/// An [`UnansweredStreak`] that all workers share. While the server replies, they only read it.
+/// The values of `last_byte`: it came before or after the last reading of the evidence. 0 is never.
+const EARLIER: u8 = 1;
+const NEW: u8 = 2;
+
+/// The TCP connections in a row that have sent a server something, and have got no byte from it. All
+/// workers share this. While the server replies, they write to it once between two readings.
 #[derive(Debug, Default)]
 pub(crate) struct SharedUnansweredStreak {
-    number: AtomicU64,
     connections: AtomicU64,
-    /// The server has sent data on any connection.
-    has_replied: AtomicBool,
-    /// The time of the streak's first connection, in nanoseconds.
-    began_at: AtomicU64,
-    /// The streak's last connection came [`UnansweredStreak::SILENT_TIME`] after its first one, or later.
-    is_long: AtomicBool,
+    /// Those of the `connections` that came after the last reading.
+    new_connections: AtomicU64,
+    last_byte: AtomicU8,
+    is_silent: AtomicBool,
     /// From which time, in nanoseconds, and from which turn of its service a silent server may get
     /// its next client.
     next_sample: (AtomicU64, AtomicUsize),
 }
 
 impl SharedUnansweredStreak {
-    pub(crate) fn add_one(&self, now: Time) {
-        if self.connections.load(Relaxed) == 0 {
-            self.began_at.store(now.as_nanos(), Relaxed);
-        }
-        let age = now.since(Time::from_nanos(self.began_at.load(Relaxed)));
-        self.is_long
-            .store(age >= UnansweredStreak::SILENT_TIME, Relaxed);
+    pub(crate) fn add_one(&self) {
         self.connections.fetch_add(1, Relaxed);
+        self.new_connections.fetch_add(1, Relaxed);
     }
 
     pub(crate) fn end(&self) {
-        if !self.has_replied.load(Relaxed) {
-            self.has_replied.store(true, Relaxed);
+        if self.last_byte.load(Relaxed) != NEW {
+            self.last_byte.store(NEW, Relaxed);
         }
         if self.connections.load(Relaxed) > 0 {
             self.connections.store(0, Relaxed);
-            self.number.fetch_add(1, Relaxed);
+            self.new_connections.store(0, Relaxed);
         }
+    }
+
+    /// What has happened since the last call. `None` if nothing has.
+    pub(crate) fn take_evidence(&self) -> Option<ReplyEvidence> {
+        let has_replied = self.last_byte.load(Relaxed) == NEW;
+        if has_replied {
+            self.last_byte.store(EARLIER, Relaxed);
+        } else if self.new_connections.load(Relaxed) == 0 {
+            return None;
+        }
+        Some(ReplyEvidence {
+            has_replied,
+            unanswered: self.new_connections.swap(0, Relaxed),
+        })
+    }
+
+    pub(crate) fn set_silent(&self, is_silent: bool) {
+        self.is_silent.store(is_silent, Relaxed);
     }
 
     #[inline]
     pub(crate) fn is_silent(&self) -> bool {
-        self.connections.load(Relaxed) >= UnansweredStreak::SILENT_CONNECTIONS
-            && self.is_long.load(Relaxed)
+        self.is_silent.load(Relaxed)
     }
 
     /// Whether the server has replied to one of its last clients. A server that is only not silent may
     /// have had too few clients to show that.
     pub(crate) fn replies(&self) -> bool {
-        self.has_replied.load(Relaxed)
-            && self.connections.load(Relaxed) < UnansweredStreak::SILENT_CONNECTIONS
+        self.last_byte.load(Relaxed) >= EARLIER
+            && self.connections.load(Relaxed) < DOUBTFUL_STREAK
+            && !self.is_silent()
     }
 
     /// Whether the silent server gets the client with this turn. Of several workers, one succeeds.
@@ -91,16 +91,6 @@ impl SharedUnansweredStreak {
         }
         is_taken
     }
-
-    /// The current streak of unanswered connections; `None` if it is empty.
-    pub(crate) fn get(&self) -> Option<UnansweredStreak> {
-        let connections = self.connections.load(Relaxed);
-        let number = self.number.load(Relaxed);
-        (connections > 0).then_some(UnansweredStreak {
-            number,
-            connections,
-        })
-    }
 }
 
 #[cfg(test)]
@@ -112,20 +102,17 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_silent_after_ten_unanswered_clients_over_ten_seconds_and_until_its_next_byte() {
+    fn the_evidence_has_each_client_once_and_none_from_before_a_reply() {
         let streak = SharedUnansweredStreak::default();
-        for _ in 0..100 {
-            streak.add_one(at(50_000));
-        }
-        assert!(!streak.is_silent(), "one burst");
-        streak.add_one(at(60_000));
-        assert!(streak.is_silent());
+        let take = || (streak.take_evidence()).map(|new| (new.has_replied, new.unanswered));
+        streak.add_one();
+        streak.add_one();
+        assert_eq!([take(), take()], [Some((false, 2)), None]);
+        streak.add_one();
         streak.end();
-        for minute in 2..12 {
-            assert!(!streak.is_silent());
-            streak.add_one(at(minute * 60_000));
-        }
-        assert!(streak.is_silent());
+        streak.add_one();
+        assert_eq!([take(), take()], [Some((true, 1)), None]);
+        assert!(streak.replies());
     }
 
     #[test]

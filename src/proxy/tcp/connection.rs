@@ -21,7 +21,7 @@ use crate::context::WorkerContext;
 use crate::context::admission::BackendPlace;
 use crate::limits::load::BackendPermit;
 use crate::limits::sources::SourcePermit;
-use crate::model::ending::{Ending, Exchange, Reply};
+use crate::model::ending::{Ending, Exchange, NO_REPLY_TIMEOUT, Reply};
 use crate::model::plan::ServiceIndex;
 use crate::model::record::{CloseReason, ConnectionRecord, OpenConnection, Served};
 use crate::model::report::{ConnectFailure, ProxyReport, Rejection};
@@ -57,7 +57,8 @@ pub(crate) struct Connection {
     client: Side,
     stage: Stage,
     accepted_at: Time,
-    /// Only with limits per source, a PROXY header, a server name or a busy backend. Boxed to keep connections small.
+    /// Only with limits per source, a PROXY header, a server name, a busy backend or a late request.
+    /// Boxed to keep connections small.
     origin: Option<Box<Origin>>,
     /// Only with a connection log.
     record: Option<Box<ConnectionRecord>>,
@@ -168,6 +169,17 @@ struct Origin {
     server_name: Option<RequestedName>,
     /// Only if the backend is busy.
     source_port: Option<Box<Lease>>,
+    /// When the backend got the client's first bytes. Only if that was [`LATE_REQUEST`] after the accept.
+    asked_at: Option<Time>,
+}
+
+/// Most requests follow the accept within this time, so their connections need not store their time.
+const LATE_REQUEST: Duration = Duration::from_millis(50);
+
+/// Whether a client that gives up `now` has not waited long enough to say anything about its backend.
+fn is_hasty(origin: Option<&Origin>, accepted_at: Time, now: Time) -> bool {
+    let asked_at = origin.and_then(|origin| origin.asked_at);
+    now.since(asked_at.unwrap_or(accepted_at)) < NO_REPLY_TIMEOUT
 }
 
 /// A client without a PROXY header and a server name, for the sample.
@@ -656,7 +668,11 @@ impl Connection {
                 counters.count_closed(age);
                 let ending = self.exchange.ending(relay.end(&self.client, end), age);
                 let backend = relay.endpoint().address;
-                let state = relay.close(self.client, end, ending, self.reply);
+                let is_waived = self.reply == Reply::Awaited
+                    && ending == Ending::ClientReset
+                    && is_hasty(self.origin.as_deref(), self.accepted_at, context.now);
+                let reply = if is_waived { Reply::Waived } else { self.reply };
+                let state = relay.close(self.client, end, ending, reply);
                 let lease = self
                     .origin
                     .as_mut()
@@ -1272,11 +1288,17 @@ impl Connection {
                 self.exchange = Exchange::Replied;
             } else if relay.has_backend_closed_first() {
                 self.exchange = Exchange::Ends(Ending::NoReply);
-            } else if bytes.received > 0 {
+            } else if bytes.received > 0 && self.exchange == Exchange::Silent {
                 self.exchange = Exchange::Requested;
+                if context.now.since(self.accepted_at) >= LATE_REQUEST {
+                    self.origin.get_or_insert_default().asked_at = Some(context.now);
+                }
             }
         }
-        self.reply = relay.count_reply(self.reply, bytes);
+        self.reply = relay.count_reply(self.reply, bytes, || {
+            self.exchange == Exchange::Requested
+                && is_hasty(self.origin.as_deref(), self.accepted_at, context.now)
+        });
         counters.received.add(bytes.received);
         counters.sent.add(bytes.sent);
         if let Some(record) = &mut self.record {

@@ -138,12 +138,23 @@ impl Relay {
         self.download.is_ending() && !self.upload.is_ending()
     }
 
-    /// Returns the state of the reply after these bytes, and counts its change.
+    /// Returns the state of the reply after these bytes, and counts its change. `is_hasty` tells whether
+    /// a client that ends its stream now has not waited for the backend.
     #[inline]
-    pub(crate) fn count_reply(&self, before: Reply, bytes: Bytes) -> Reply {
+    pub(crate) fn count_reply(
+        &self,
+        before: Reply,
+        bytes: Bytes,
+        is_hasty: impl FnOnce() -> bool,
+    ) -> Reply {
         let after = before.after(bytes, self.upload.is_ending());
         match (before == Reply::Missed, after == Reply::Missed) {
-            (false, true) => self.counters.count_unanswered(),
+            (false, true) => {
+                if !self.backend.is_reset && is_hasty() {
+                    return Reply::Waived;
+                }
+                self.counters.count_unanswered();
+            }
             // Some clients end their stream after the request, and then wait for the reply.
             (true, false) => self.counters.backend.unanswered.subtract_one(),
             _ => {}
@@ -153,6 +164,7 @@ impl Relay {
 
     pub(crate) fn count_first_byte(&self, waited: Duration) {
         self.counters.backend.count_first_byte(waited);
+        self.counters.load.reply_times.record(waited);
     }
 
     /// Relays data in both directions. Returns the bytes that were written.
@@ -257,7 +269,7 @@ impl Relay {
     ) -> Outcome {
         let timeouts = IdleTimeouts::new(timeouts, *reply);
         let idle = now.since(self.last_activity);
-        if *reply == Reply::Awaited && idle >= LONGEST_REPLY_TIME {
+        if matches!(*reply, Reply::Awaited | Reply::Waived) && idle >= LONGEST_REPLY_TIME {
             *reply = Reply::Missed;
             self.counters.count_unanswered();
         }
@@ -300,7 +312,7 @@ impl Relay {
             (true, false) => timeouts.client,
             (false, true | false) => timeouts.server,
         };
-        if reply == Reply::Awaited {
+        if matches!(reply, Reply::Awaited | Reply::Waived) {
             self.last_activity + timeout.min(LONGEST_REPLY_TIME)
         } else {
             self.last_activity + timeout
@@ -352,7 +364,9 @@ impl Relay {
     ) -> PortState {
         self.counters.backend.count_ending(ending);
         // A blocked client may never have finished its request.
-        if reply == Reply::Awaited && end != CloseReason::Blocked {
+        if reply == Reply::Awaited && end != CloseReason::Blocked
+            || reply == Reply::Waived && ending == Ending::ReplyTimeout
+        {
             self.counters.count_unanswered();
         }
         if self.has_backend() {

@@ -641,32 +641,53 @@ fn the_list_has_each_open_connection_once_with_its_backend_and_bytes() {
 }
 
 #[test]
-fn a_client_that_gives_up_counts_as_unanswered_at_once_unless_a_reply_follows() {
+fn a_client_that_gives_up_after_a_second_counts_as_unanswered_unless_a_reply_follows() {
     let (backend, connections) = Backend::manual();
     let service = Service::start(&[(backend.address, 1)]);
     let unanswered = || service.backend_counters(0).unanswered;
-    drop(service.connect());
-    drop(connections.recv_timeout(LONG).unwrap());
-    service.wait_until_idle();
-    assert_eq!(unanswered(), 0, "the client has sent nothing");
-
-    let mut client = service.connect();
-    let mut server = connections.recv_timeout(LONG).unwrap();
-    client.write_all(b"request").unwrap();
-    client.shutdown(std::net::Shutdown::Write).unwrap();
-    wait_until(|| unanswered() == 1);
-    server.write_all(b"late").unwrap();
-    wait_until(|| unanswered() == 0);
-
-    let mut client = service.connect();
-    let mut server = connections.recv_timeout(LONG).unwrap();
-    client.write_all(b"?").unwrap();
-    server.read_exact(&mut [0]).unwrap();
-    reset(client);
-    wait_until(|| unanswered() == 1);
-    let second = crate::UnansweredStreak {
-        number: 1,
-        connections: 1,
+    let connect = || (service.connect(), connections.recv_timeout(LONG).unwrap());
+    let ask = |(client, server): &mut (std::net::TcpStream, std::net::TcpStream)| {
+        client.write_all(b"?").unwrap();
+        server.read_exact(&mut [0]).unwrap();
     };
-    wait_until(|| service.counters().unanswered_streaks.values().eq([&second]));
+    let [
+        unused,
+        mut closing,
+        mut resetting,
+        mut probe,
+        mut rude_probe,
+    ] = [(); 5].map(|()| connect());
+    ask(&mut closing);
+    ask(&mut resetting);
+    let asked_at = std::time::Instant::now();
+    wait_until(|| asked_at.elapsed().as_millis() > 1100);
+
+    // The second begins with the first bytes, not with the connect.
+    ask(&mut probe);
+    ask(&mut rude_probe);
+    drop((unused.0, probe.0));
+    reset(rude_probe.0);
+    for mut server in [unused.1, probe.1, rude_probe.1] {
+        assert!(!matches!(server.read(&mut [0]), Ok(1)));
+    }
+    wait_until(|| service.backend_counters(0).active == 2);
+    assert_eq!(unanswered(), 0, "these clients have not waited");
+
+    ask(&mut closing);
+    closing.0.shutdown(std::net::Shutdown::Write).unwrap();
+    wait_until(|| unanswered() == 1);
+    closing.1.write_all(b"late").unwrap();
+    wait_until(|| unanswered() == 0);
+    reset(resetting.0);
+    wait_until(|| unanswered() == 1);
+
+    // A backend that ends the connection at once has failed its client.
+    let (mut closed, mut refused) = (connect(), connect());
+    ask(&mut closed);
+    ask(&mut refused);
+    drop(closed.1);
+    assert_eq!(closed.0.read(&mut [0]).unwrap(), 0);
+    drop(closed.0);
+    reset(refused.1);
+    wait_until(|| unanswered() == 3);
 }

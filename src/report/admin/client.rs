@@ -278,17 +278,33 @@ impl From<ClientError> for ErrorReport {
 
 /// Gets the status. Blocks for up to 5 s.
 pub fn fetch_status(target: &AdminServer) -> Result<Status, ClientError> {
-    parse(target, &get(target, "/api/v1/status")?)
+    fetch_service_status(target, None)
 }
 
-/// Gets the status as JSON, and whether it has a problem. It parses only the problems,
+/// Gets the status of one `service`, or of all. Blocks for up to 5 s.
+pub fn fetch_service_status(
+    target: &AdminServer,
+    service: Option<&str>,
+) -> Result<Status, ClientError> {
+    parse(target, &get(target, &status_path(service))?)
+}
+
+fn status_path(service: Option<&str>) -> String {
+    let query = service.map(|name| format!("?service={}", encode(name)));
+    format!("/api/v1/status{}", query.unwrap_or_default())
+}
+
+/// Gets that status as JSON, and whether it has a problem. It parses only the problems,
 /// which is much faster for a large status. Blocks for up to 5 s.
-pub fn fetch_status_json(target: &AdminServer) -> Result<(String, bool), ClientError> {
+pub fn fetch_status_json(
+    target: &AdminServer,
+    service: Option<&str>,
+) -> Result<(String, bool), ClientError> {
     #[derive(Deserialize)]
     struct Problems {
         problems: Vec<ProblemText>,
     }
-    let json = get(target, "/api/v1/status")?;
+    let json = get(target, &status_path(service))?;
     let Problems { problems } = parse(target, &json)?;
     let status = Status {
         problems,
@@ -793,7 +809,7 @@ mod tests {
             let _ = stream.write_all(&reply);
             String::from_utf8_lossy(&head[..length]).into_owned()
         });
-        let result = fetch_status_json(&tcp("127.0.0.1", port).into());
+        let result = fetch_status_json(&tcp("127.0.0.1", port).into(), None);
         let request = server.join().expect("no panic");
         assert!(
             request.starts_with("GET /api/v1/status HTTP/1.1\r\n"),

@@ -1,6 +1,7 @@
 //! The interface between the server and the daemon: what the server shows, and what it passes on.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use schemars::JsonSchema;
@@ -12,7 +13,9 @@ use super::events::EventLog;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideReply, OverrideRequest};
 use crate::status::schemas::Warning;
-use crate::status::{ClientFilter, ClientList, ConnectionList, Member, Status, Summary};
+use crate::status::{
+    ClientFilter, ClientList, ClusterTraffic, ConnectionList, Member, Status, Summary,
+};
 use crate::telemetry::MetricsFormat;
 use chinthe_config::{Access, ErrorReport, Token};
 
@@ -39,6 +42,15 @@ pub trait Daemon {
     /// The part of the status that the health endpoints need.
     fn summary(&self) -> Summary {
         self.status().into()
+    }
+
+    /// The status with only what concerns one service and its VIPs.
+    fn status_of_service(&self, name: &str) -> Listed<Status> {
+        Err(format!("there is no service called `{name}`"))
+    }
+    /// The last minute of all nodes. It doesn't wait long for any of them.
+    fn traffic(&self) -> oneshot::Receiver<Arc<ClusterTraffic>> {
+        oneshot::channel().1
     }
 
     /// `admin.node_access` of the running configuration.
@@ -106,6 +118,22 @@ pub trait Daemon {
 pub(super) async fn refresh(daemon: &dyn Daemon) {
     const TIMEOUT: Duration = Duration::from_millis(100);
     let _ = tokio::time::timeout(TIMEOUT, daemon.refresh()).await;
+}
+
+/// The status of all services or of one, with the last minute of all nodes.
+pub(super) async fn status_with_traffic(
+    daemon: &dyn Daemon,
+    service: Option<&str>,
+) -> Listed<Status> {
+    // The question comes first, so that the status is fresh also after the wait for a node.
+    let traffic = daemon.traffic().await.unwrap_or_default();
+    refresh(daemon).await;
+    let mut status = match service {
+        Some(name) => daemon.status_of_service(name)?,
+        None => daemon.status(),
+    };
+    traffic.add_to(&mut status);
+    Ok(status)
 }
 
 /// What the server shows and passes on.

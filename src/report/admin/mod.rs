@@ -35,8 +35,9 @@ pub use access::{Operator, parse_token, read_token};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
     AdminServer, ClientError, ServerAddress, adopt, fetch_baseline, fetch_clients,
-    fetch_connections, fetch_events, fetch_status, fetch_status_json, fetch_status_of, fetch_usage,
-    follow_events, forget, reload, report_refusal, set_override, upgrade,
+    fetch_connections, fetch_events, fetch_service_status, fetch_status, fetch_status_json,
+    fetch_status_of, fetch_usage, follow_events, forget, reload, report_refusal, set_override,
+    upgrade,
 };
 pub use daemon::{
     AdoptRequest, AdoptResult, Daemon, Listed, OverrideRefused, OverrideResult, QUESTION_TIMEOUT,

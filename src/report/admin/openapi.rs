@@ -83,7 +83,11 @@ fn describe_reading(api: &mut Description) {
     )
     .optional(
         "backend",
-        "Only this `SERVICE/BACKEND`, and a usable backend beside it.",
+        "Only this `SERVICE/BACKEND`, and a usable backend beside it. It has no `last_minute`.",
+    )
+    .optional(
+        "service",
+        "Only this service, its VIPs and their problems. An unknown name gets the status 404.",
     );
     let events = api.get::<EventList>(
         "/api/v1/events",

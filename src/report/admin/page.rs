@@ -46,16 +46,15 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'";
 
-pub(super) fn page(query: &str, context: &Context, visitor: &Visitor) -> Reply {
+pub(super) fn page(status: &Status, query: &str, context: &Context, visitor: &Visitor) -> Reply {
     let reader = visitor.reader();
-    let status = reader.status(context.daemon.status());
     let (last_event, records) = context.events.latest(MERGED_EVENTS);
     let records = records.into_iter().map(|record| reader.event(record));
     let mut events = timeline::lines(records, &context.events.nodes(&status.members));
     events.reverse();
     events.truncate(EVENTS);
     let page = Page {
-        status: &status,
+        status,
         selection: &Selection::new(query, &status.services),
         overrides: &context.daemon.overrides(),
         has_token: visitor.may_change_with_token() && !context.daemon.tokens().is_empty(),
@@ -143,6 +142,7 @@ fn document(page: &Page<'_>) -> Markup {
                     (tables::overrides(status))
                     (tables::nodes(status))
                     section #clients data-live aria-label="Clients" {}
+                    (tables::missing_traffic(status))
                     @for service in &status.services { (tables::service(service, status, page.selection, page.now)) }
                     div.pair {
                         (node(status))
@@ -261,7 +261,7 @@ fn node(status: &Status) -> Markup {
                     dt.sub { (name) }
                     dd { @if *met { "ok" } @else { span.doubt { "not ok" } } }
                 }
-                dt { "Members alive" } dd { (alive) " of " (status.members.len()) }
+                dt { "Nodes alive" } dd { (alive) " of " (status.members.len()) }
                 dt { "Quorum" }
                 dd {
                     (status.quorum)

@@ -9,7 +9,7 @@ use tracing::field::Empty;
 
 use super::access::{Action, Transport, Visitor};
 use super::context::{Client, Context};
-use super::daemon::{ReloadScope, refresh};
+use super::daemon::{ReloadScope, refresh, status_with_traffic};
 use super::http::{Reply, closing, flag, json, parameter, problem, with_header};
 use super::reader::Reader;
 use super::{events_api, monitoring_api, openapi, operator_api, page, waiting};
@@ -147,11 +147,39 @@ async fn admit_and_answer(
         }
         (_, BASELINE) => operator_api::baseline(daemon, visitor.reader().may_read(None)).await,
         (_, USAGE) => waiting::usage(&query, daemon).await?,
+        (_, "/" | "/api/v1/status") if request.body().is_end_stream() => {
+            status(path, &query, &visitor, context).await?
+        }
         (_, EVENTS) => read(path, &request, &visitor, client, context),
         _ => {
             refresh(daemon).await;
             read(path, &request, &visitor, client, context)
         }
+    })
+}
+
+/// The page, or the status as JSON.
+async fn status(
+    path: &str,
+    query: &str,
+    visitor: &Visitor,
+    context: &Context,
+) -> Result<Reply, Reply> {
+    let (daemon, is_page) = (&*context.daemon, path == "/");
+    let filter = |name| parameter(query, name).filter(|_| !is_page);
+    let status = if let Some(name) = filter("backend") {
+        // Commands repeat this request while they wait, so it asks no other node.
+        refresh(daemon).await;
+        daemon.status_of_backend(&name)
+    } else {
+        let found = status_with_traffic(daemon, filter("service").as_deref()).await;
+        found.map_err(|unknown| problem(StatusCode::NOT_FOUND, &unknown))?
+    };
+    let status = visitor.reader().status(status);
+    Ok(if is_page {
+        page::page(&status, query, context, visitor)
+    } else {
+        json(&status)
     })
 }
 
@@ -222,15 +250,10 @@ fn read(
     }
     let (query, reader) = (request.uri().query().unwrap_or_default(), visitor.reader());
     match path {
-        "/" => page::page(query, context, visitor),
         "/livez" => monitoring_api::livez(context),
         "/readyz" => monitoring_api::readyz(query, context),
         "/active" => monitoring_api::active(query, context),
         "/metrics" => monitoring_api::metrics(request.headers(), context),
-        "/api/v1/status" => json(&reader.status(match parameter(query, "backend") {
-            Some(name) => context.daemon.status_of_backend(&name),
-            None => context.daemon.status(),
-        })),
         "/api/v1/prometheus/targets" => monitoring_api::scrape_targets(context),
         // A reply to `HEAD` has no body, so it needs no subscription.
         EVENTS if request.method() == Method::GET && events_api::wants_stream(request) => {

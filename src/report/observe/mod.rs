@@ -109,6 +109,7 @@ pub fn build_status(
             connections_limit: counters.connections_limit,
             accept_pauses: counters.accept_pauses,
         },
+        last_minute_missing: Vec::new(),
     };
     add_outages_to_status(&mut status, config, &problems);
     if backend.is_some_and(|name| !name.is_empty()) {

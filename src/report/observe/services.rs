@@ -114,6 +114,7 @@ fn service_status(
         is_relayed: service.transport == Transport::Tcp && service.forward == Forward::Proxy,
         connections_limit: service.max_connections.map(|limit| limit as u64),
         traffic,
+        last_minute: None,
     }
 }
 
@@ -185,6 +186,7 @@ fn backend_status(
             _ => false,
         }),
         traffic: Some(traffic),
+        last_minute: None,
     }
 }
 

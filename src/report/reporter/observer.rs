@@ -18,8 +18,8 @@ use crate::exchange::connections::{self, OwnConnectionCounts};
 use crate::exchange::problem_values;
 use crate::observe::{self, ProblemWatch};
 use crate::status::{
-    self, BackendName, Problem, ProblemKind, ProblemText, Snapshot, Status, Subject, Summary,
-    TrafficWatch,
+    self, BackendName, Problem, ProblemKind, ProblemText, RecentTraffic, Snapshot, Status, Subject,
+    Summary, TrafficSums, TrafficWatch,
 };
 use crate::telemetry::Event;
 use chinthe_config::Config;
@@ -38,6 +38,7 @@ pub struct StatusObserver {
     /// A weak reference, because the proxy may end before the background thread.
     pub proxy: Weak<Proxy>,
     history: Mutex<ProblemHistory>,
+    recent: Mutex<RecentTraffic>,
     /// A search has found other problems than the one before it.
     has_other_problems: Notify,
 }
@@ -66,6 +67,7 @@ impl StatusObserver {
             snapshots,
             proxy,
             history: Mutex::default(),
+            recent: Mutex::default(),
             has_other_problems: Notify::new(),
         }
     }
@@ -81,6 +83,19 @@ impl StatusObserver {
             .upgrade()
             .map(|proxy| proxy.counters())
             .unwrap_or_default()
+    }
+
+    /// This node's traffic of the last minute.
+    pub fn last_minute(&self) -> TrafficSums {
+        self.record_traffic(&self.proxy_counters()).sums()
+    }
+
+    fn record_traffic(&self, counters: &Counters) -> MutexGuard<'_, RecentTraffic> {
+        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(proxy) = self.proxy.upgrade() {
+            recent.record(counters, &proxy.take_reply_times(), clock::now());
+        }
+        recent
     }
 
     /// The whole status as of one snapshot.
@@ -115,9 +130,6 @@ impl StatusObserver {
     fn update_own_problems(&self, snapshot: &Snapshot, counters: &Counters) -> Vec<Problem> {
         let mut history = self.history();
         history.traffic.update(counters, snapshot.now);
-        history
-            .traffic
-            .reset_stale_unanswered_counts(&snapshot.core, &snapshot.node.config);
         history.knows_cluster = history.knows_cluster || status::can_judge_cluster_health(snapshot);
         let mut found = Vec::new();
         if !history.knows_cluster {
@@ -172,6 +184,7 @@ impl StatusObserver {
                 let snapshot = &latest.snapshot;
                 former_configs.release_memory(&snapshot.node.config);
                 let counters = self.proxy_counters();
+                drop(self.record_traffic(&counters));
                 let own = self.update_own_problems(snapshot, &counters);
                 summaries.send_replace(observe::build_summary(
                     snapshot,

@@ -56,6 +56,7 @@ struct Pair {
     other: Option<Advertisement>,
     sequence: u64,
     traffic: TrafficWatch,
+    silences: chinthe_core::Silences,
     counters: Counters,
 }
 
@@ -112,6 +113,7 @@ impl Pair {
             started_at: Time::ZERO,
             is_stopping: false,
             is_inheriting: false,
+            silent: std::sync::Arc::default(),
             now: Time::ZERO,
         };
         let mut pair = Self {
@@ -121,6 +123,7 @@ impl Pair {
             other: Some(other),
             sequence: 0,
             traffic: TrafficWatch::default(),
+            silences: chinthe_core::Silences::default(),
             counters: Counters::default(),
         };
         pair.set_link(LinkState::Up);
@@ -291,21 +294,15 @@ impl Pair {
         let backend = backends.find(|backend| backend.id() == id).unwrap();
         let endpoint = (backend.endpoints()[0].address().unwrap(), id).into();
         for _ in 0..seconds {
-            let streak = self
-                .counters
-                .unanswered_streaks
-                .entry(endpoint)
-                .or_default();
-            streak.connections += unanswered;
-            if bytes > 0 {
-                streak.number += 1;
-                streak.connections = 0;
-            }
+            let evidence = chinthe_core::ReplyEvidence {
+                has_replied: bytes > 0,
+                unanswered: if bytes > 0 { 0 } else { unanswered },
+            };
             self.run_for(1);
-            let config = &self.own.node.config;
-            self.traffic.update(&self.counters, self.own.now);
-            self.traffic
-                .reset_stale_unanswered_counts(&self.own.core, config);
+            let now = self.own.now;
+            self.traffic.update(&self.counters, now);
+            (self.silences).update(&[(endpoint, evidence)], BTreeMap::new(), now);
+            self.own.silent = self.silences.silent(now).into();
         }
     }
 
@@ -774,7 +771,7 @@ fn a_silent_server_behind_a_name_is_a_problem_while_the_other_one_replies() {
     pair.relay("web1", 12, 1, 0);
     assert_eq!(
         pair.messages(),
-        ["`myweb/web1` at 10.0.0.1:80 has sent no reply to the last 10 clients of `ha1`"]
+        ["`myweb/web1` at 10.0.0.1:80 has sent no reply to its last 10 clients"]
     );
 }
 
@@ -1065,7 +1062,7 @@ fn a_backend_is_silent_after_ten_clients_in_ten_seconds_and_until_its_next_byte(
     pair.relay("web1", 1, 0, 1);
     assert_eq!(
         pair.messages(),
-        ["`myweb/web2` has sent no reply to the last 10 clients of `ha1`"]
+        ["`myweb/web2` has sent no reply to its last 10 clients"]
     );
 }
 
@@ -1085,8 +1082,7 @@ fn a_backend_is_not_silent_if_it_never_replies_or_gets_no_clients_any_more() {
         pair.kinds(),
         ["service_without_backend", "backend_refuses", "drained"]
     );
-    pair.set_link(LinkState::WithoutAddress);
-    pair.relay("web2", 1, 0, 0);
+    pair.relay("web2", 60, 0, 0);
     assert!(!pair.kinds().contains(&"backend_refuses"));
 }
 

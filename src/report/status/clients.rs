@@ -8,7 +8,8 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::connections::{MissingNode, notes_text};
+use super::connections::notes_text;
+use super::model::MissingNode;
 use super::phrases::duration_text;
 use super::schemas::DateTime;
 use super::table::Table;
@@ -188,7 +189,7 @@ impl ClientList {
                 super::phrases::list("", &client.server_names, ","),
             ]);
         }
-        table.remove_last_column_if_empty();
+        table.omit_if_all("SERVER NAMES", "");
         let mut text = String::new();
         table.write(&mut text, width);
         text + &notes_text(self.notes())

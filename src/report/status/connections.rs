@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::model::MissingNode;
 use super::phrases::duration_text;
 use super::table::Table;
 use super::text::bytes_text;
@@ -42,15 +43,6 @@ impl ClientFilter {
                 .except
                 .is_none_or(|network| !network.contains(&address))
     }
-}
-
-/// A node whose clients are not in a list.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct MissingNode {
-    /// The node's name.
-    pub node: String,
-    /// Why, such as `it doesn't answer`.
-    pub reason: String,
 }
 
 /// The document of `/api/v1/connections`.
@@ -149,7 +141,7 @@ impl ConnectionList {
                 connection.server_name.clone().unwrap_or_default(),
             ]);
         }
-        table.remove_last_column_if_empty();
+        table.omit_if_all("SERVER NAME", "");
         let mut text = String::new();
         table.write(&mut text, width);
         let notes = [

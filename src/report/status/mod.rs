@@ -30,6 +30,8 @@ mod causes;
 mod model;
 mod snapshot;
 
+mod last_minute;
+
 mod candidates;
 mod search;
 
@@ -39,6 +41,8 @@ pub mod goal;
 mod systemd_line;
 pub mod text;
 mod verdict;
+
+mod one_service;
 
 mod connections;
 
@@ -50,8 +54,9 @@ pub(crate) use self::candidates::candidates;
 pub use self::candidates::describe_faults;
 pub use self::causes::group_by_cause;
 pub use self::clients::{Client, ClientList, LastRefusal};
-pub use self::connections::{ClientFilter, Connection, ConnectionList, MissingNode};
+pub use self::connections::{ClientFilter, Connection, ConnectionList};
 pub use self::incidents::Incidents;
+pub use self::last_minute::{ClusterTraffic, RecentTraffic, TrafficSums};
 pub use self::model::*;
 pub use self::outage::Outage;
 pub(crate) use self::phrases::duration_text;

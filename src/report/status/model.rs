@@ -77,6 +77,45 @@ pub struct Status {
     /// The proxy's figures over all services.
     #[serde(default, skip_serializing_if = "is_default")]
     pub proxy: Proxy,
+    /// The nodes whose traffic is not in the `last_minute` of the services and backends.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub last_minute_missing: Vec<MissingNode>,
+}
+
+/// A node whose clients or traffic are left out.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct MissingNode {
+    /// The node's name.
+    pub node: String,
+    /// Why, such as `it doesn't answer`.
+    pub reason: String,
+}
+
+/// The traffic of a service or a backend in the last minute, through all nodes together.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct LastMinute {
+    /// New connections and UDP sessions.
+    pub connections: u64,
+    /// Clients that got no backend. Only a service has them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rejected: u64,
+    /// Connects to a backend that have failed. The client may have got another backend.
+    pub failed_connects: u64,
+    /// TCP connections on which a backend has sent nothing back to a request.
+    pub no_replies: u64,
+    /// TCP connections that a backend has reset.
+    pub resets: u64,
+    /// Bytes from the clients.
+    pub bytes_in: u64,
+    /// Bytes to the clients.
+    pub bytes_out: u64,
+    /// The median time to a backend's first byte, to about 6 %; absent without a reply over TCP.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_byte_median_microseconds: Option<u64>,
+    /// The 99th percentile of that time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_byte_p99_microseconds: Option<u64>,
 }
 
 /// The proxy's figures over all services.
@@ -478,7 +517,7 @@ pub struct Service {
     /// several VIPs, this is the first cause in the order of [`Outage`].
     #[serde(skip_serializing_if = "is_default")]
     pub outage: Option<Outage>,
-    /// Whether this node reports that no backend replies to the service's clients.
+    /// Whether all backends that get the service's clients on this node are silent.
     #[serde(default, skip_serializing_if = "is_default")]
     pub silent: bool,
     /// Whether the kernel forwards the service's connections: `forward = "kernel"`.
@@ -495,6 +534,9 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(with = "Counters")]
     pub traffic: ServiceCounters,
+    /// The last minute of all nodes; absent without traffic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_minute: Option<Box<LastMinute>>,
 }
 
 /// One backend of a service.
@@ -586,13 +628,16 @@ pub struct Backend {
     /// The longest time between two results of the health check, in milliseconds.
     #[serde(default, skip_serializing_if = "is_default")]
     pub check_period_ms: u64,
-    /// Whether this node reports that the backend has sent its last clients no reply.
+    /// Whether the backend has sent no reply to its last clients, on whichever node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub silent: bool,
     /// The backend's traffic through this node; see [`traffic`](Self::traffic()).
     #[serde(skip_serializing_if = "is_default")]
     #[schemars(with = "Option<Counters>")]
     pub traffic: Option<BackendCounters>,
+    /// The last minute of all nodes; absent without traffic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_minute: Option<Box<LastMinute>>,
 }
 
 /// One address of a backend that can have several.

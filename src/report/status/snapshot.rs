@@ -36,6 +36,8 @@ pub struct Snapshot {
     pub cluster_started: u64,
     /// The recent faults of this node.
     pub incidents: Incidents,
+    /// The addresses of backends that are silent for the cluster.
+    pub silent: std::sync::Arc<BTreeSet<chinthe_core::EndpointId>>,
     /// What the control loop has seen of each VIP.
     pub vips: BTreeMap<VipId, VipFacts>,
     /// The number of open connections to programs on this node at each VIP's `local_ports`, for the

@@ -20,14 +20,28 @@ impl Table {
         self.rows.push(cells.map(|cell| printable(&cell)).to_vec());
     }
 
-    /// Removes the last column if it has only its title.
-    pub(super) fn remove_last_column_if_empty(&mut self) {
-        let mut cells = self.rows[1..].iter().filter_map(|row| row.last());
-        if cells.all(String::is_empty) {
+    /// Removes the column with this title.
+    pub(super) fn omit(&mut self, title: &str) {
+        if let Some(column) = self.column(title) {
             for row in &mut self.rows {
-                row.pop();
+                row.remove(column);
             }
         }
+    }
+
+    /// Removes that column if each of its cells is empty, a dash, or `usual`.
+    pub(super) fn omit_if_all(&mut self, title: &str, usual: &str) {
+        let is_usual = |column: usize| {
+            let mut rows = self.rows[1..].iter();
+            rows.all(|row| ["", "-", usual].contains(&row[column].as_str()))
+        };
+        if self.column(title).is_some_and(is_usual) {
+            self.omit(title);
+        }
+    }
+
+    fn column(&self, title: &str) -> Option<usize> {
+        self.rows[0].iter().position(|own| own == title)
     }
 
     /// Whether the table has only its titles.

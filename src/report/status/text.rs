@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::model::{Member, Status};
+use super::model::{Backend, LastMinute, Member, Status};
 use super::table::Table;
 use chinthe_config::printable;
 use chinthe_core::{AdminState, MemberState, Verdict, VipState};
-use chinthe_proxy::BackendCounters;
 
 /// The text of `chinthe status`: the verdict, then problems and notes, then aligned tables that are
 /// `width` characters wide at most. With an `earlier` status and the time since then, the traffic
-/// is shown per second.
+/// also has the new connections per second. Columns that say nothing are left out.
 pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usize) -> String {
     let mut text = printable(&status.verdict().1) + "\n";
     // Print the problems that degrade the cluster first, and then the notes.
@@ -40,12 +39,10 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
         "\ncluster {cluster}, seen from {node} ({ready}), quorum {quorum}"
     )
     .expect("a String takes all");
-    // The live view shows only what fits on the screen, so its table of rates comes first.
-    // Otherwise the totals come last.
-    let (rates, totals) = match earlier {
-        Some((earlier, elapsed)) => (Some(rates(status, earlier, elapsed)), None),
-        None => (None, Some(totals(status))),
-    };
+    // The live view shows only what fits on the screen, so its traffic comes first.
+    if earlier.is_some() {
+        write_last_minute(&mut text, status, earlier, width);
+    }
     let tables = [
         vips(status),
         shares(status),
@@ -54,11 +51,14 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
         checks(status),
         overrides(status),
     ];
-    for table in rates.into_iter().chain(tables).chain(totals) {
+    for table in tables {
         if !table.is_empty() {
             text.push('\n');
             table.write(&mut text, width);
         }
+    }
+    if earlier.is_none() {
+        write_last_minute(&mut text, status, None, width);
     }
     if let Some(forwarding) = &status.forwarding {
         let copies = forwarding.replicas;
@@ -74,7 +74,7 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
 }
 
 fn members(status: &Status) -> Table {
-    let mut table = Table::new(["MEMBER", "ADDRESS", "STATE", "VERSION", "CONFIG"]);
+    let mut table = Table::new(["NODE", "ADDRESS", "STATE", "VERSION", "CONFIG"]);
     for member in &status.members {
         let own = if member.own { " (self)" } else { "" };
         let digest: String = member.config.chars().take(8).collect();
@@ -135,10 +135,8 @@ fn vips(status: &Status) -> Table {
         "INTERFACE",
         "HOLDER",
         "HERE",
-        "PRIORITY",
-        "TERM",
         "SINCE",
-        "CANDIDATES",
+        "PRIORITIES",
     ]);
     for vip in &status.vips {
         let candidates: Vec<String> = vip
@@ -165,11 +163,12 @@ fn vips(status: &Status) -> Table {
                 ),
                 None => vip_state_text(vip.state).to_owned(),
             },
-            format!("{} (base {})", vip.effective_priority, vip.base_priority),
-            vip.term.to_string(),
             format!("{:.0}", vip.holder_since),
             or_dash(&candidates.join(", ")),
         ]);
+    }
+    if let Some(first) = status.vips.first() {
+        table.omit_if_all("INTERFACE", &first.interface);
     }
     table
 }
@@ -206,17 +205,6 @@ fn services(status: &Status) -> Table {
         cells[7] = service.cluster_total().to_string();
         table.row(cells);
         for backend in &service.backends {
-            let views: Vec<String> = backend
-                .views
-                .iter()
-                .map(|(node, view)| {
-                    if backend.lost_on.contains(node) {
-                        format!("{node} {} (lost)", view.as_str())
-                    } else {
-                        format!("{node} {}", view.as_str())
-                    }
-                })
-                .collect();
             table.row([
                 format!("  {}", backend.name),
                 backend.address_text(),
@@ -226,7 +214,7 @@ fn services(status: &Status) -> Table {
                 backend.weight.to_string(),
                 backend.connections_text(),
                 backend.cluster_total().to_string(),
-                or_dash(&views.join(", ")),
+                views(backend),
             ]);
             for endpoint in &backend.endpoints {
                 let mut cells = [const { String::new() }; 9];
@@ -247,129 +235,149 @@ fn services(status: &Status) -> Table {
             }
         }
     }
+    let mut backends = status.services.iter().flat_map(|service| &service.backends);
+    if backends.all(|backend| backend.agreed == backend.health) {
+        table.omit("AGREED");
+    }
+    table.omit_if_all("ADMIN", AdminState::Ready.as_str());
+    table.omit_if_all("WEIGHT", "1");
     table
 }
 
-/// The counters of a service, or of one of its backends.
-struct Traffic {
-    open: u64,
-    connections: u64,
-    /// The number of rejected clients in the row of a service; `None` in that of a backend.
-    rejected: Option<u64>,
-    backend: BackendCounters,
+/// Each node's verdict on a backend. More than three equal ones are only counted.
+fn views(backend: &Backend) -> String {
+    let count = backend.views.len();
+    let is_unanimous = backend.views.values().all(|view| *view == backend.agreed);
+    if count > 3 && is_unanimous && backend.lost_on.is_empty() {
+        return format!("all {count} {}", backend.agreed.as_str());
+    }
+    let views = backend.views.iter().map(|(node, view)| {
+        let lost = if backend.lost_on.contains(node) {
+            " (lost)"
+        } else {
+            ""
+        };
+        format!("{node} {}{lost}", view.as_str())
+    });
+    or_dash(&views.collect::<Vec<_>>().join(", "))
 }
 
-/// The rows of the traffic table: each backend that has had connections through this node, as
-/// `service/backend`. A service that has rejected clients gets a row before its backends.
-fn traffic(status: &Status) -> Vec<(String, Traffic)> {
+/// The name of a row of the last minute, its traffic, and its open and total connections.
+type TrafficRow<'a> = (String, &'a LastMinute, u64, u64);
+
+/// Each backend that has had traffic, as `service/backend`. A service that has rejected clients gets a
+/// row before its backends.
+fn traffic_rows(status: &Status) -> Vec<TrafficRow<'_>> {
     let mut rows = Vec::new();
     for service in &status.services {
-        let rejected = service.traffic.turned_away();
-        if rejected > 0 {
-            let traffic = Traffic {
-                open: service.connections_active,
-                connections: service.connections_total.unwrap_or(0),
-                rejected: Some(rejected),
-                backend: BackendCounters {
-                    bytes: service.traffic.bytes,
-                    ..BackendCounters::default()
-                },
-            };
-            rows.push((service.name.clone(), traffic));
+        if let Some(minute) = service
+            .last_minute
+            .as_deref()
+            .filter(|all| all.rejected > 0)
+        {
+            let (open, total) = (service.cluster_connections(), service.cluster_total());
+            rows.push((service.name.clone(), minute, open, total));
         }
         for backend in &service.backends {
-            if let Some(connections @ 1..) = backend.connections_total {
-                let traffic = Traffic {
-                    open: backend.connections_active,
-                    connections,
-                    rejected: None,
-                    backend: backend.traffic(),
-                };
-                rows.push((format!("{}/{}", service.name, backend.name), traffic));
+            if let Some(minute) = backend.last_minute.as_deref() {
+                let name = format!("{}/{}", service.name, backend.name);
+                let (open, total) = (backend.cluster_connections(), backend.cluster_total());
+                rows.push((name, minute, open, total));
             }
         }
     }
     rows
 }
 
-fn totals(status: &Status) -> Table {
+/// Appends the table of the last minute, and names the nodes that it lacks.
+fn write_last_minute(
+    text: &mut String,
+    status: &Status,
+    earlier: Option<(&Status, Duration)>,
+    width: usize,
+) {
     let mut table = Table::new([
-        "THROUGH THIS NODE",
-        "CONNECTIONS",
+        "LAST MINUTE",
+        "OPEN",
+        "NEW/S",
+        "NEW",
         "REJECTED",
+        "FAILED",
         "NO REPLY",
         "RESETS",
         "IN",
         "OUT",
         "FIRST BYTE",
+        "P99",
     ]);
-    for (
-        name,
-        Traffic {
-            connections,
-            rejected,
-            backend,
-            ..
-        },
-    ) in traffic(status)
-    {
-        let of_backend = |count: u64| rejected.map_or_else(|| count.to_string(), |_| "-".into());
+    let totals: BTreeMap<_, _> = (earlier.iter())
+        .flat_map(|(status, _)| traffic_rows(status))
+        .map(|(name, _, _, total)| (name, total))
+        .collect();
+    for (name, minute, open, total) in traffic_rows(status) {
+        let rate = earlier.map(|(_, elapsed)| {
+            // The subtraction saturates, because the counters of a restarted node begin again at 0.
+            let new = (totals.get(&name))
+                .map_or(minute.connections, |before| total.saturating_sub(*before));
+            format!("{:.1}", new as f64 / elapsed.as_secs_f64())
+        });
+        let [
+            new,
+            failed,
+            no_replies,
+            resets,
+            bytes_in,
+            bytes_out,
+            median,
+            p99,
+        ] = last_minute_cells(minute);
         table.row([
             name,
-            connections.to_string(),
-            rejected.map_or_else(|| "-".into(), |count| count.to_string()),
-            of_backend(backend.unanswered),
-            of_backend(backend.resets()),
-            bytes_text(backend.bytes.received),
-            bytes_text(backend.bytes.sent),
-            reply_time_text(backend.mean_reply_time()),
+            earlier.map(|_| open.to_string()).unwrap_or_default(),
+            rate.unwrap_or_default(),
+            new,
+            minute.rejected.to_string(),
+            failed,
+            no_replies,
+            resets,
+            bytes_in,
+            bytes_out,
+            median,
+            p99,
         ]);
     }
-    table
+    for title in ["OPEN", "NEW/S", "FIRST BYTE", "P99"] {
+        table.omit_if_all(title, "");
+    }
+    for title in ["REJECTED", "FAILED", "NO REPLY", "RESETS"] {
+        table.omit_if_all(title, "0");
+    }
+    if !table.is_empty() || !status.last_minute_missing.is_empty() {
+        text.push('\n');
+    }
+    if !table.is_empty() {
+        table.write(text, width);
+    }
+    for missing in &status.last_minute_missing {
+        let (node, reason) = (printable(&missing.node), printable(&missing.reason));
+        writeln!(text, "The last minute is without `{node}`: {reason}.")
+            .expect("a String takes all");
+    }
 }
 
-fn rates(status: &Status, earlier: &Status, elapsed: Duration) -> Table {
-    let mut table = Table::new([
-        "THROUGH THIS NODE",
-        "OPEN",
-        "NEW/S",
-        "REJECTED/S",
-        "NO REPLY/S",
-        "IN/S",
-        "OUT/S",
-        "FIRST BYTE",
-    ]);
-    let earlier = BTreeMap::from_iter(traffic(earlier));
-    for (name, now) in traffic(status) {
-        // The subtraction saturates, because the counters of a restarted node begin again at 0.
-        let increase = |count: fn(&Traffic) -> u64| {
-            count(&now).saturating_sub(earlier.get(&name).map_or(0, count))
-        };
-        let rate = |count| increase(count) as f64 / elapsed.as_secs_f64();
-        let rate_if = |applies: bool, count| {
-            if applies {
-                format!("{:.1}", rate(count))
-            } else {
-                "-".into()
-            }
-        };
-        let replies = increase(|traffic| traffic.backend.replies);
-        let reply_time =
-            increase(|traffic| traffic.backend.reply_microseconds).checked_div(replies);
-        table.row([
-            name.clone(),
-            now.open.to_string(),
-            rate_if(true, |traffic| traffic.connections),
-            rate_if(now.rejected.is_some(), |traffic| {
-                traffic.rejected.unwrap_or(0)
-            }),
-            rate_if(now.rejected.is_none(), |traffic| traffic.backend.unanswered),
-            bytes_text(rate(|traffic| traffic.backend.bytes.received) as u64),
-            bytes_text(rate(|traffic| traffic.backend.bytes.sent) as u64),
-            reply_time_text(reply_time.map(Duration::from_micros)),
-        ]);
-    }
-    table
+/// New connections, failed connects, no replies, resets, bytes in and out, and the median and the 99th
+/// percentile of the time to the first byte.
+pub(crate) fn last_minute_cells(minute: &LastMinute) -> [String; 8] {
+    [
+        minute.connections.to_string(),
+        minute.failed_connects.to_string(),
+        minute.no_replies.to_string(),
+        minute.resets.to_string(),
+        bytes_text(minute.bytes_in),
+        bytes_text(minute.bytes_out),
+        reply_time_text(minute.first_byte_median_microseconds),
+        reply_time_text(minute.first_byte_p99_microseconds),
+    ]
 }
 
 /// Bytes with a decimal prefix, such as `1.5 MB`.
@@ -381,11 +389,12 @@ pub(crate) fn bytes_text(bytes: u64) -> String {
     }
 }
 
-pub(crate) fn reply_time_text(time: Option<Duration>) -> String {
-    time.map_or_else(
-        || "-".to_owned(),
-        |time| format!("{:.1} ms", time.as_secs_f64() * 1000.0),
-    )
+fn reply_time_text(microseconds: Option<u64>) -> String {
+    match microseconds {
+        None => "-".to_owned(),
+        Some(time @ ..10_000) => format!("{:.1} ms", time as f64 / 1000.0),
+        Some(time) => format!("{} ms", time / 1000),
+    }
 }
 
 fn checks(status: &Status) -> Table {
@@ -453,10 +462,10 @@ mod tests {
 
     #[test]
     fn columns_that_do_not_fit_move_below_their_row() {
-        let text = super::render(&pair(), None, 80);
-        assert!(text.lines().all(|line| line.len() <= 80), "{text}");
+        let text = super::render(&pair(), None, 56);
+        assert!(text.lines().all(|line| line.len() <= 56), "{text}");
         assert!(
-            text.contains("  4\n    since: 2026-11-22T10:00:00Z\n    candidates: ha1 103\n"),
+            text.contains("  active\n    since: 2026-11-22T10:00:00Z\n    priorities: ha1 103\n"),
             "{text}"
         );
     }
@@ -480,16 +489,16 @@ mod tests {
 
 cluster myweb, seen from ha1 (ready), quorum none
 
-VIP   ADDRESS           INTERFACE  HOLDER  HERE    PRIORITY        TERM  SINCE                 CANDIDATES
-vi_1  192.168.56.69/24  eth1       ha1     active  103 (base 101)  4     2026-11-22T10:00:00Z  ha1 103
+VIP   ADDRESS           HOLDER  HERE    SINCE                 PRIORITIES
+vi_1  192.168.56.69/24  ha1     active  2026-11-22T10:00:00Z  ha1 103
 
-MEMBER      ADDRESS        STATE  VERSION  CONFIG
+NODE        ADDRESS        STATE  VERSION  CONFIG
 ha1 (self)  192.168.56.21  alive  0.1.0    5f2c
 ha2         192.168.56.22  alive  0.1.0    5f2c
 
-SERVICE  ADDRESS           HEALTH  AGREED  ADMIN  WEIGHT  ACTIVE  TOTAL  VIEWS
-myweb                                                     3       0
-  web1   192.168.56.11:80  up      up      ready  1       2       0      ha1 up, ha2 up
+SERVICE  ADDRESS           HEALTH  ACTIVE  TOTAL  VIEWS
+myweb                              3       0
+  web1   192.168.56.11:80  up      2       0      ha1 up, ha2 up
 "
         );
         assert_eq!(pair().problems, []);
@@ -548,50 +557,69 @@ myweb                                                     3       0
     }
 
     #[test]
-    fn traffic_is_shown_as_totals_and_in_the_live_view_per_second() {
-        let with_traffic = |times: u64| {
+    fn a_column_appears_when_it_has_something_to_say() {
+        let mut status = pair();
+        let backend = &mut status.services[0].backends[0];
+        (backend.agreed, backend.admin, backend.weight) = (Verdict::Down, AdminState::Drain, 5);
+        let mut second = status.vips[0].clone();
+        second.interface = "eth2".into();
+        status.vips.push(second);
+        let text = render(&status);
+        assert!(text.contains("HEALTH  AGREED  ADMIN  WEIGHT"), "{text}");
+        assert!(text.contains("INTERFACE"), "{text}");
+    }
+
+    #[test]
+    fn the_last_minute_fits_into_100_characters_and_names_the_nodes_that_it_lacks() {
+        let with_total = |total: u64| {
             let mut status = pair();
             let backend = &mut status.services[0].backends[0];
-            backend.connections_total = Some(10 * times);
-            let traffic = backend.traffic.get_or_insert_default();
-            traffic.endings[chinthe_proxy::Ending::BackendReset as usize] = 7 * times;
-            traffic.unanswered = 3 * times;
-            traffic.bytes.received = 400 * times;
-            traffic.bytes.sent = 3_000_000 * times;
-            traffic.replies = times;
-            traffic.reply_microseconds = 1000 * times * times;
-            status.services[0].traffic.rejected[chinthe_proxy::Rejection::NoBackend as usize] =
-                70 * times;
+            backend.views = (1..=8).map(|n| (format!("ha{n}"), Verdict::Up)).collect();
+            backend.total_elsewhere = total;
+            backend.last_minute = Some(Box::new(LastMinute {
+                connections: 120_000,
+                rejected: 0,
+                failed_connects: 5,
+                no_replies: 6,
+                resets: 14,
+                bytes_in: 800_000,
+                bytes_out: 600_000_000,
+                first_byte_median_microseconds: Some(2000),
+                first_byte_p99_microseconds: Some(1_500_000),
+            }));
+            status.services[0].last_minute = Some(Box::new(LastMinute {
+                rejected: 140,
+                ..LastMinute::default()
+            }));
+            status.last_minute_missing = vec![crate::status::MissingNode {
+                node: "ha2".into(),
+                reason: "no answer in time".into(),
+            }];
             status
         };
-        let rows = |text: String| -> Vec<String> {
+        let rows = |text: &str| -> Vec<String> {
             let table = text
                 .lines()
-                .skip_while(|line| !line.starts_with("THROUGH THIS NODE"));
-            table
-                .skip(1)
-                .take(2)
-                .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
-                .collect()
+                .skip_while(|line| !line.starts_with("LAST MINUTE"));
+            let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+            table.skip(1).take(3).map(words).collect()
         };
+        let text = render(&with_total(20));
         assert_eq!(
-            rows(render(&with_traffic(2))),
+            rows(&text),
             [
-                "myweb 0 140 - - 0 B 0 B -",
-                "myweb/web1 20 - 6 14 800 B 6.0 MB 2.0 ms"
+                "myweb 0 140 0 0 0 0 B 0 B - -",
+                "myweb/web1 120000 0 5 6 14 800.0 kB 600.0 MB 2.0 ms 1500 ms",
+                "The last minute is without `ha2`: no answer in time."
             ]
         );
-        let live = super::render(
-            &with_traffic(2),
-            Some((&with_traffic(1), Duration::from_secs(2))),
-            200,
-        );
-        assert_eq!(
-            rows(live),
-            [
-                "myweb 3 0.0 35.0 - 0 B 0 B -",
-                "myweb/web1 2 5.0 - 1.5 200 B 1.5 MB 3.0 ms"
-            ]
+        assert!(text.lines().all(|line| line.len() <= 100), "{text}");
+        assert!(text.contains("  all 8 up\n"), "{text}");
+        let since = (&with_total(10), Duration::from_secs(2));
+        let live = super::render(&with_total(20), Some(since), 200);
+        assert!(
+            rows(&live)[1].starts_with("myweb/web1 2 5.0 120000 "),
+            "{live}"
         );
     }
 

@@ -1,20 +1,19 @@
-//! Detects the faults that only the proxy's counters show: backends that are full or don't reply,
-//! and a lack of source ports, file descriptors or memory.
+//! Detects the faults that only the proxy's counters show: backends that are full, and a lack
+//! of source ports, file descriptors or memory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::incidents::RECENT;
-use chinthe_config::Config;
-use chinthe_core::{BackendId, EndpointId, Observation, Time, VipId};
-use chinthe_proxy::{ConnectFailure, Counters, UnansweredStreak};
+use chinthe_core::{BackendId, EndpointId, Time};
+use chinthe_proxy::{ConnectFailure, Counters};
 
 /// The longest time for which a closed TCP connection keeps its source port, in the state
 /// `TIME_WAIT`.
 const TIME_WAIT: Duration = Duration::from_secs(66);
 
-/// Compares successive readings of the proxy's counters, to detect backends that are full or don't
-/// reply, and a lack of source ports, file descriptors or memory.
+/// Compares successive readings of the proxy's counters, to detect backends that are full,
+/// and a lack of source ports, file descriptors or memory.
 #[derive(Debug, Default)]
 pub struct TrafficWatch {
     /// When an address of each backend was last seen at its connection limit. Old entries are
@@ -26,13 +25,9 @@ pub struct TrafficWatch {
     /// When the proxy last lacked file descriptors or memory.
     pub(crate) shortage_at: Option<Time>,
     shortages: u64,
-    /// For each backend address, the latest connections in a row to which it has not replied.
-    silences: BTreeMap<EndpointId, UnansweredConnections>,
     /// For each backend to which a connect has ever failed for lack of a free source port: the
     /// number of such failures, and the time of the last one.
     port_shortages: BTreeMap<BackendId, (u64, Time)>,
-    /// The VIPs whose clients this node served at the last update.
-    served: BTreeSet<VipId>,
 }
 
 impl TrafficWatch {
@@ -43,14 +38,6 @@ impl TrafficWatch {
         }
         self.full_backends
             .retain(|_, at| now.since(*at) < 2 * RECENT);
-        self.silences
-            .retain(|endpoint, _| counters.unanswered_streaks.contains_key(endpoint));
-        for (endpoint, streak) in &counters.unanswered_streaks {
-            self.silences
-                .entry(*endpoint)
-                .or_default()
-                .update(*streak, now);
-        }
         self.port_shortages
             .retain(|id, _| counters.backends.contains_key(id));
         for (id, counted) in &counters.backends {
@@ -77,36 +64,6 @@ impl TrafficWatch {
         }
     }
 
-    /// Resets the count of unanswered connections where no later reply could reset it. That applies
-    /// to backend addresses that get no clients or needn't reply, and to all addresses when this
-    /// node has stopped serving a VIP.
-    pub fn reset_stale_unanswered_counts(&mut self, core: &Observation, config: &Config) {
-        let served = core.vips.iter().filter(|vip| vip.gets_clients);
-        let before = std::mem::replace(&mut self.served, served.map(|vip| vip.id).collect());
-        let has_lost_vip = !before.is_subset(&self.served);
-        let counting = self
-            .silences
-            .iter()
-            .filter(|(_, silence)| silence.period.is_some());
-        let backends: BTreeSet<_> = counting.map(|(endpoint, _)| endpoint.backend).collect();
-        let mut in_use = BTreeSet::new();
-        for service in config.services.iter().filter(|service| service.replies) {
-            if service
-                .backends
-                .iter()
-                .any(|backend| backends.contains(&backend.id))
-            {
-                let observed = core.service(service.id).into_iter();
-                in_use.extend(observed.flat_map(|service| service.pool.endpoints_in_use()));
-            }
-        }
-        for (endpoint, silence) in &mut self.silences {
-            if has_lost_vip || !in_use.contains(endpoint) {
-                silence.period = None;
-            }
-        }
-    }
-
     /// Whether a backend's address is at its connection limit, and has been without a break since
     /// `time`.
     pub(crate) fn is_at_connection_limit_since(&self, endpoint: EndpointId, time: Time) -> bool {
@@ -127,52 +84,5 @@ impl TrafficWatch {
     pub(crate) fn may_lack_source_ports(&self, now: Time) -> bool {
         let mut shortages = self.port_shortages.values();
         shortages.any(|(_, at)| now.since(*at) < TIME_WAIT + RECENT)
-    }
-
-    pub(crate) fn is_endpoint_unresponsive(&self, endpoint: EndpointId) -> bool {
-        let period = self
-            .silences
-            .get(&endpoint)
-            .and_then(|silence| silence.period);
-        period.is_some_and(|period| {
-            period.connections >= UnansweredStreak::SILENT_CONNECTIONS
-                && period.last.since(period.first) >= UnansweredStreak::SILENT_TIME
-        })
-    }
-}
-
-/// The connections in a row that one backend address has left without a reply. `streak` is the
-/// proxy's count at the last update. `period` has those since the last reset, which decide whether
-/// the address is reported as silent.
-#[derive(Debug, Default)]
-struct UnansweredConnections {
-    streak: UnansweredStreak,
-    period: Option<UnansweredPeriod>,
-}
-
-/// A number of unanswered connections, with the times of the first and the last one.
-#[derive(Debug, Clone, Copy)]
-struct UnansweredPeriod {
-    connections: u64,
-    first: Time,
-    last: Time,
-}
-
-impl UnansweredConnections {
-    fn update(&mut self, streak: UnansweredStreak, now: Time) {
-        if streak.number != self.streak.number {
-            *self = Self::default();
-        }
-        let connections = streak.connections.saturating_sub(self.streak.connections);
-        if connections > 0 {
-            let period = self.period.get_or_insert(UnansweredPeriod {
-                connections: 0,
-                first: now,
-                last: now,
-            });
-            period.connections += connections;
-            period.last = now;
-        }
-        self.streak = streak;
     }
 }

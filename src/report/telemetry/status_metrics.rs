@@ -620,7 +620,7 @@ fn add_backend_states(table: &mut Table<'_, '_, Row<'_>>, node: &str) {
         "chinthe_backend_silent",
         &[],
         &|(service, backend)| service.is_relayed.then(|| backend.silent.as_f64()),
-        "Whether the last 10 clients, over at least 10 s, have sent the backend something and got no byte from it. Only for proxied TCP.",
+        "Whether the last 10 clients of all nodes, over at least 10 s, have sent the backend something and got no byte from it. Only for proxied TCP.",
     );
 }
 

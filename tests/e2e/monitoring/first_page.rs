@@ -28,9 +28,8 @@ const README: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
 /// The number of requests that the new holder serves.
 const REQUESTS: usize = 100;
 
-/// The columns whose cells differ between runs or versions. The term counts the elections, and a
-/// busy machine can need one more.
-const VARYING_COLUMNS: [&str; 4] = ["TERM", "SINCE", "VERSION", "CONFIG"];
+/// The columns whose cells differ between runs or versions.
+const VARYING_COLUMNS: [&str; 3] = ["SINCE", "VERSION", "CONFIG"];
 
 fn the_readme_shows_the_status_after_a_power_loss(sandbox: Sandbox) -> Outcome {
     let readme = fs::read_to_string(README)?;
@@ -122,6 +121,9 @@ fn stable_words(status: &str) -> Vec<Vec<&str>> {
         let titles = paragraph.lines().next().unwrap_or_default();
         let varying = VARYING_COLUMNS.map(|title| titles.find(title));
         for (row, line) in paragraph.lines().enumerate() {
+            // The times of a backend differ between runs, too.
+            let times = titles.find("FIRST BYTE").filter(|_| line.ends_with(" ms"));
+            let line = &line[..times.unwrap_or(line.len())];
             let mut words = Vec::new();
             let mut offset = 0;
             for word in line.split(' ') {

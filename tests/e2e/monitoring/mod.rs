@@ -17,6 +17,7 @@ mod same_metrics;
 mod tiles;
 mod timeline;
 mod traces;
+mod traffic;
 mod without_prometheus;
 
 use crate::support::harness::Test;
@@ -26,6 +27,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     firewalls::TESTS,
     host_programs::TESTS,
     healthy_traffic::TESTS,
+    traffic::TESTS,
     prometheus::TESTS,
     same_metrics::TESTS,
     dashboards::TESTS,

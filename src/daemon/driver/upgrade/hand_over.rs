@@ -213,6 +213,7 @@ fn save_state(
         guard: driver.guard.save(),
         report,
         sampled_clients,
+        silences: driver.silence.evidence.save(),
         vip_addresses: driver.node.config.vip_addresses(),
         owed_notify: driver.health.notify.pending_runs().collect(),
         reloaded: Some(reloaded),

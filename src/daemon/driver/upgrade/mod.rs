@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::network::SavedClusterNetwork;
 use crate::guard_supervisor::SavedGuard;
 use chinthe_config::SampledClient;
-use chinthe_core::{Cause, SavedState, Time, VipId};
+use chinthe_core::{Cause, SavedSilences, SavedState, Time, VipId};
 use chinthe_report::reporter::SavedReporter;
 
 pub(super) use self::hand_over::{continue_upgrade, retire_old_daemon, start_new_daemon};
@@ -31,6 +31,7 @@ struct UpgradeState {
     guard: SavedGuard,
     report: SavedReporter,
     sampled_clients: Vec<(SampledClient, Time)>,
+    silences: SavedSilences,
     /// The addresses of all VIPs in the old daemon's file.
     vip_addresses: Vec<IpAddr>,
     /// The VIPs whose `notify` commands the new daemon has to run again, each with the cause to

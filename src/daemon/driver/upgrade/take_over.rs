@@ -104,6 +104,7 @@ fn restore_parts(driver: &mut Driver, state: &mut UpgradeState) {
     for (client, at) in take(&mut state.sampled_clients) {
         driver.services.clients.record(client, at);
     }
+    driver.silence.restore(take(&mut state.silences), now);
     driver.health.notify.restore(
         &state.owed_notify,
         driver.core.vips(),

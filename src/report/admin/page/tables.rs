@@ -8,7 +8,7 @@ use maud::{Markup, html};
 use super::controls::{move_button, state_buttons};
 use super::selection::{FIRST_ROWS, Selection};
 use crate::admin::overrides::OverrideList;
-use crate::status::text::{bytes_text, reply_time_text, state_text, vip_state_text};
+use crate::status::text::{last_minute_cells, state_text, vip_state_text};
 use crate::status::{
     AdminState, Backend, Member, MemberState, Override, Problem, Service, Status, SubjectKind,
     Verdict, Vip, VipState, duration_text,
@@ -201,7 +201,10 @@ pub(super) fn service(
             }
         };
     }
-    let rejected = service.traffic.turned_away();
+    let rejected = service
+        .last_minute
+        .as_ref()
+        .map_or(0, |minute| minute.rejected);
     let subjects = status.reports().map(|problem| &problem.subject);
     let of_backends = subjects.filter(|subject| subject.kind == SubjectKind::Backend);
     let with_problem: BTreeSet<_> = of_backends.map(ToString::to_string).collect();
@@ -234,7 +237,7 @@ pub(super) fn service(
                         // The page's script replaces this total by the rate of new connections.
                         ", " b data-rate=(service.name) data-live="" { (total) } span data-live="" { " in total" }
                     }
-                    @if rejected > 0 { ", " span.differs { (rejected) " rejected by this node" } }
+                    @if rejected > 0 { ", " span.differs { (rejected) " rejected in the last minute" } }
                 }
                 svg.plot id=(format!("plot-{}", service.name)) data-plot=(service.name) data-total=[total] data-live=""
                     viewBox="0 0 120 24" preserveAspectRatio="none" role="img"
@@ -277,8 +280,28 @@ fn is_silent(service: &Service, backend: &Backend, status: &Status) -> bool {
         })
 }
 
-/// The columns of a backend that have only this node's figures.
-const OWN_COLUMNS: [&str; 5] = ["No reply", "Resets", "In", "Out", "First byte"];
+/// The columns of a backend's last minute, in the order of [`last_minute_cells`].
+const MINUTE_COLUMNS: [&str; 8] = [
+    "New",
+    "Failed",
+    "No reply",
+    "Resets",
+    "In",
+    "Out",
+    "First byte",
+    "P99",
+];
+
+/// Names the nodes whose traffic the tables lack.
+pub(super) fn missing_traffic(status: &Status) -> Markup {
+    html! {
+        @for missing in &status.last_minute_missing {
+            p id=(format!("traffic-of-{}", missing.node)) {
+                small { "The last minute is without " (missing.node) ": " (missing.reason) "." }
+            }
+        }
+    }
+}
 
 fn backend_table(
     service: &Service,
@@ -307,8 +330,8 @@ fn backend_table(
                     th scope="col" { "Admin" }
                     th scope="col" { "Weight" }
                     @for name in ["Open", "Total"] { th scope="col" { small { "all nodes" } br; (name) } }
-                    @for name in OWN_COLUMNS {
-                        th.own scope="col" { small { "this node" } br; (name) }
+                    @for name in MINUTE_COLUMNS {
+                        th.minute scope="col" title="In the last minute, on all nodes" { small { "1 min" } br; (name) }
                     }
                 }
             }
@@ -342,8 +365,8 @@ fn backend_table(
                         td data-label="Weight" { (backend.weight) }
                         td data-label="Open" { (backend.connections_text()) }
                         td data-label="Total" { (backend.cluster_total()) }
-                        @for (name, figure) in OWN_COLUMNS.into_iter().zip(own_traffic(backend)) {
-                            td.own data-label=(format!("{name} (this node)")) { (figure) }
+                        @for (name, figure) in MINUTE_COLUMNS.into_iter().zip(last_minute(backend)) {
+                            td.minute data-label=(format!("{name} (last minute)")) { (figure) }
                         }
                     }
                 }
@@ -352,20 +375,10 @@ fn backend_table(
     }
 }
 
-/// The cells of [`OWN_COLUMNS`]. A node without connections to the backend has dashes, because
-/// zeros would look like an idle backend.
-fn own_traffic(backend: &Backend) -> [String; OWN_COLUMNS.len()] {
-    if backend.connections_total.unwrap_or(0) == 0 {
-        return OWN_COLUMNS.map(|_| "–".to_owned());
-    }
-    let traffic = backend.traffic();
-    [
-        traffic.unanswered.to_string(),
-        traffic.resets().to_string(),
-        bytes_text(traffic.bytes.received),
-        bytes_text(traffic.bytes.sent),
-        reply_time_text(traffic.mean_reply_time()),
-    ]
+/// The cells of [`MINUTE_COLUMNS`].
+fn last_minute(backend: &Backend) -> [String; MINUTE_COLUMNS.len()] {
+    let minute = backend.last_minute.as_deref();
+    minute.map_or_else(|| MINUTE_COLUMNS.map(|_| "–".to_owned()), last_minute_cells)
 }
 
 fn health(health: Verdict) -> Markup {

@@ -335,9 +335,9 @@ fn the_status_is_the_same_over_tcp_and_the_socket() {
     let server = Server::start("status");
     let socket = ServerAddress::Socket(server.socket.clone()).into();
     let status = fetch_status(&socket).expect("a status");
-    let over_socket = crate::admin::fetch_status_json(&socket).expect("a status");
+    let over_socket = crate::admin::fetch_status_json(&socket, None).expect("a status");
     let tcp = ServerAddress::Tcp("127.0.0.1".to_owned(), server.port).into();
-    let over_tcp = crate::admin::fetch_status_json(&tcp).expect("a status");
+    let over_tcp = crate::admin::fetch_status_json(&tcp, None).expect("a status");
     assert_eq!(over_socket.1, status.is_degraded());
     assert_eq!(over_socket, over_tcp);
     assert_eq!(status.vips[0].holder.as_deref(), Some("ha1"));

@@ -51,11 +51,11 @@ pub(crate) fn backend_refuses(
             describe_unusable(Unusable::Refuses).1,
         );
     }
-    Wording::of_node(
-        format!("`{backend}`{at} has sent no reply to the last 10 clients of `{node}`"),
+    Wording::of_cluster(
+        format!("`{backend}`{at} has sent no reply to its last 10 clients"),
         &format!(
             "look at the backend and its log; `chinthe drain {backend}` takes it out of service, and a health check that sends a request would do that automatically; \
-                port scanners can cause this if there are no other clients; for a protocol without replies, set `replies = false`"
+                for a protocol without replies, set `replies = false`"
         ),
     )
 }

@@ -172,7 +172,7 @@ pub(crate) fn node_entry_wrong(_node: &str, name: &str, entry: &WrongEntry) -> W
         }
         WrongEntry::Name { option } => Wording::of_cluster(
             format!("no node is called `{name}`, so its entry in {option} has no effect"),
-            "use the node names that `chinthe status` lists under MEMBER, or give the nodes their names in `[cluster.nodes]`",
+            "use the node names that `chinthe status` lists under NODE, or give the nodes their names in `[cluster.nodes]`",
         ),
     }
 }

@@ -263,7 +263,7 @@ problems! {
         "A service or a port of `local_ports` is full on a node, and its new clients get no reply there."
         => service::port_full;
     BackendRefuses(backend: BackendName, only_at: Option<SocketAddr>, is_silent: bool) "backend_refuses" Degraded Gossiped after 0 s:
-        "A backend counts as up, but has served no client for 10 s: all connects have failed, or ten clients in a row have sent something and got no byte."
+        "A backend counts as up, but has served no client for 10 s: all connects have failed, or ten clients in a row, on any nodes, have sent something and got no byte."
         => backend::backend_refuses;
     NotifyFailed(vip: String, reason: Confidential) "notify_failed" Degraded Gossiped after 0 s:
         "A command of `notify` has failed for the present state of its VIP, and has not succeeded since."

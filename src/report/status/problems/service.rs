@@ -7,14 +7,14 @@ use crate::status::problem_details::{FullBackends, Unusable};
 use chinthe_config::Failure;
 
 pub(crate) fn service_without_backend(
-    node: &str,
+    _node: &str,
     service: &str,
     backends: &Excerpt<(String, Unusable)>,
     is_silent: &bool,
 ) -> Wording {
     if *is_silent {
-        return Wording::of_node(
-            format!("no backend of `{service}` replies to the clients of `{node}`"),
+        return Wording::of_cluster(
+            format!("no backend of `{service}` replies to its clients"),
             "look at the backends, and at whether they expect the PROXY protocol header of `send_proxy`; for a protocol without replies, set `replies = false`",
         );
     }

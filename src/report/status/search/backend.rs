@@ -1,13 +1,13 @@
 //! The search for the problems of backends.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::context::Search;
 use crate::status::problem_details::{BackendName, Unusable, role_mismatch_check_failure};
 use crate::status::problems::Problem;
-use crate::status::traffic::TrafficWatch;
 use chinthe_config as config;
-use chinthe_core::{AdminState, BackendObservation, ServiceObservation, Verdict};
+use chinthe_core::{AdminState, BackendObservation, EndpointId, ServiceObservation, Verdict};
 
 /// One backend: its options and its state, and those of its service.
 #[derive(Clone, Copy)]
@@ -50,11 +50,11 @@ impl<'a> Examined<'a> {
             && self.is_reached_elsewhere()
     }
 
-    /// The addresses that leave connections without a reply.
-    pub(super) fn silent_addresses(self, traffic: &TrafficWatch) -> Vec<SocketAddr> {
+    /// The backend's addresses that are among the `silent` ones.
+    pub(super) fn silent_addresses(self, silent: &BTreeSet<EndpointId>) -> Vec<SocketAddr> {
         let addresses = self.observed.endpoints.iter().filter_map(|one| one.address);
         addresses
-            .filter(|address| traffic.is_endpoint_unresponsive((*address, self.observed.id).into()))
+            .filter(|address| silent.contains(&(*address, self.observed.id).into()))
             .collect()
     }
 
@@ -145,10 +145,13 @@ pub(super) fn find_refusals(search: &mut Search<'_>, backend: Examined<'_>) {
     }
 }
 
-/// Reports a backend that leaves connections without a reply.
-pub(super) fn find_silence(search: &mut Search<'_>, backend: Examined<'_>) {
-    let silent = backend.silent_addresses(search.traffic);
-    add_refusals(search, backend, silent, true);
+/// Reports a backend with addresses among the `silent` ones.
+pub(super) fn find_silence(
+    search: &mut Search<'_>,
+    backend: Examined<'_>,
+    silent: &BTreeSet<EndpointId>,
+) {
+    add_refusals(search, backend, backend.silent_addresses(silent), true);
 }
 
 /// Reports the `addresses` of a backend that serve no client: one problem for each, or a single one

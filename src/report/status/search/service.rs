@@ -1,5 +1,6 @@
 //! The search for the problems of services.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::backend::{self, Examined};
@@ -45,8 +46,7 @@ pub(super) fn find_service_problems(
         }
     }
 
-    backends().for_each(|backend| backend::find_silence(search, backend));
-    find_silent_service(search, configured, service);
+    find_silent_backends(search, configured, service);
     if gets_clients {
         backends().for_each(|backend| backend::find_refusals(search, backend));
     }
@@ -80,17 +80,25 @@ fn find_unusable_backends(
     }
 }
 
-/// Reports a service whose backends in use all leave their clients without a reply.
-fn find_silent_service(
+/// Reports the silent backends that get clients, and the service if it has no others.
+fn find_silent_backends(
     search: &mut Search<'_>,
     configured: &config::Service,
     service: &ServiceObservation,
 ) {
-    let traffic = search.traffic;
-    let is_silent = |endpoint| traffic.is_endpoint_unresponsive(endpoint);
-    if Examined::all(configured, service).any(|one| !one.silent_addresses(traffic).is_empty())
-        && service.pool.endpoints_in_use().into_iter().all(is_silent)
-    {
+    let verdict = &search.snapshot.silent;
+    if verdict.is_empty() || !configured.replies {
+        return;
+    }
+    let in_use = service.pool.endpoints_in_use();
+    let silent: BTreeSet<EndpointId> = in_use.intersection(verdict).copied().collect();
+    if silent.is_empty() {
+        return;
+    }
+    for backend in Examined::all(configured, service) {
+        backend::find_silence(search, backend, &silent);
+    }
+    if silent == in_use {
         search.found.push(silent_service(&configured.name));
     }
 }

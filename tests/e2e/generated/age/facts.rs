@@ -30,7 +30,9 @@ pub(super) const RECORD_RECIPIENTS: &str = "add table ip wire; \
     add rule ip wire output udp dport 7780 update @recipients { ip daddr }";
 
 /// The fields of the status that have counters, terms, or the time of an event.
-const HISTORY: [&str; 12] = [
+const HISTORY: [&str; 14] = [
+    "last_minute",
+    "last_minute_missing",
     "age_ms",
     "last_seen",
     "since",

@@ -34,6 +34,10 @@ const LONG_ENOUGH: Duration = Duration::from_secs(11);
 /// The time between two clients of `quiet`.
 const CLIENT_PAUSE: Duration = Duration::from_millis(300);
 
+/// How long a client waits for a reply. Only one that waits for over a second makes a backend silent.
+const HASTY: Duration = Duration::from_millis(200);
+const PATIENT: Duration = Duration::from_millis(1200);
+
 /// What a client does after its connect.
 type Habit = fn(&mut TcpStream) -> io::Result<()>;
 
@@ -54,11 +58,11 @@ pub(super) fn only_wait(stream: &mut TcpStream) -> io::Result<()> {
 }
 
 /// Sends one client to `quiet`. Only its connect has to succeed.
-fn visit(it: &Recording<'_>, habit: Habit) -> io::Result<()> {
+fn visit(it: &Recording<'_>, habit: Habit, patience: Duration) -> io::Result<()> {
     let client = it.cluster.lab.machine("client").map_err(io::Error::other)?;
     let connect = || TcpStream::connect_timeout(&(VIP, QUIET_PORT).into(), WAIT_TIMEOUT);
     let mut stream = client.namespace().within(connect)?;
-    stream.set_read_timeout(Some(Duration::from_millis(200)))?;
+    stream.set_read_timeout(Some(patience))?;
     let _ = habit(&mut stream);
     Ok(())
 }
@@ -69,7 +73,7 @@ pub(super) fn serve(it: &Recording<'_>, behaviour: Behaviour, habit: Habit) -> O
     let began = Instant::now();
     let mut clients = 0;
     while began.elapsed() < LONG_ENOUGH || clients < 20 {
-        visit(it, habit)?;
+        visit(it, habit, HASTY)?;
         clients += 1;
         #[expect(
             clippy::disallowed_methods,
@@ -91,14 +95,15 @@ pub(super) fn fail_quiet(it: &Recording<'_>, behaviour: Behaviour, habit: Habit)
             reason = "this sets the rate of the clients"
         )]
         thread::sleep(CLIENT_PAUSE);
-        visit(it, habit).is_ok() && ha1.metric(series).is_ok_and(|silent| silent == Some(1.0))
+        visit(it, habit, PATIENT).is_ok()
+            && ha1.metric(series).is_ok_and(|silent| silent == Some(1.0))
     })?)
 }
 
 pub(super) fn fail_one_client(it: &mut Recording<'_>) -> Outcome {
-    visit(it, ask)?;
+    visit(it, ask, HASTY)?;
     it.cluster.set_spare(Behaviour::Resets);
-    Ok(visit(it, ask)?)
+    Ok(visit(it, ask, HASTY)?)
 }
 
 pub(super) fn fail_app2(it: &Recording<'_>, behaviour: Behaviour) -> Outcome {

@@ -1,0 +1,61 @@
+//! Brings the evidence about silent backends from the proxy and the other nodes to the core's
+//! [`Silences`], and their verdict to the proxy and the status.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use chinthe_cluster::publish::{Directory, Pair, keys};
+use chinthe_core::{EndpointId, SavedSilences, Silences, Time};
+use chinthe_proxy::Proxy;
+use chinthe_wire::member_id;
+
+/// The ages in the reports change all the time, so a shorter interval would flood gossip.
+const INTERVAL: Duration = Duration::from_millis(900);
+/// A report has about 80 bytes, and 160 at most.
+const REPORTS_PER_SLOT: usize = 60;
+
+#[derive(Default)]
+pub(crate) struct SilentBackends {
+    pub(super) evidence: Silences,
+    pub(super) verdict: Arc<BTreeSet<EndpointId>>,
+    has_published: bool,
+    due_at: Time,
+}
+
+impl SilentBackends {
+    /// The first status of a new daemon has the old one's verdict.
+    pub(super) fn restore(&mut self, saved: SavedSilences, now: Time) {
+        self.evidence.restore(saved);
+        self.verdict = self.evidence.silent(now).into();
+    }
+
+    /// Returns the values to publish, if there are new ones.
+    pub(super) fn update_if_due(
+        &mut self,
+        proxy: &Proxy,
+        directory: &Directory,
+        now: Time,
+    ) -> Option<Vec<Pair>> {
+        if now < self.due_at {
+            return None;
+        }
+        self.due_at = now + INTERVAL;
+        let live = directory.members.iter().filter(|(_, entry)| entry.live);
+        let others = live.map(|(name, entry)| {
+            let reports = keys::SILENCES.read(&entry.values).concat();
+            (member_id(name), reports)
+        });
+        (self.evidence).update(&proxy.take_reply_evidence(), others.collect(), now);
+        let verdict = self.evidence.silent(now);
+        // An address that returns to a pool needs its mark again.
+        if !verdict.is_empty() || !self.verdict.is_empty() {
+            proxy.set_silent(&verdict);
+            self.verdict = verdict.into();
+        }
+        let reports = self.evidence.reports(now);
+        let had_published = std::mem::replace(&mut self.has_published, !reports.is_empty());
+        (had_published || self.has_published)
+            .then(|| keys::SILENCES.write(reports.chunks(REPORTS_PER_SLOT).map(<[_]>::to_vec)))
+    }
+}
