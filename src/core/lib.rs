@@ -25,6 +25,7 @@
 //! | `vip` | [`Vips`]: the state machine of each VIP on this node (`vip/STATES.md`), and its ring |
 //! | `limits` | this node's share of each backend's `max_connections` |
 //! | `connection_probes` | when TCP looks for dead connections |
+//! | `silence` | [`Silences`]: which backends reply to the clients of no node |
 //! | `path_check_plan` | which path checks this node runs, and how often |
 //! | `waiting_clients` | the resets for the clients of a dead node |
 //! | `overrides` | when the operators' overrides apply, and when one ends |
@@ -49,6 +50,8 @@ mod vip;
 pub mod limits;
 
 mod connection_probes;
+
+mod silence;
 
 mod path_check_plan;
 
@@ -77,6 +80,7 @@ pub use self::services::{
     Health, HealthInput, MemberVerdicts, ObservedBackends, Service, ServiceObservation, Services,
     WriterUse,
 };
+pub use self::silence::{SavedSilences, SilenceReport, Silences};
 pub use self::vip::{CandidateObservation, Holders, VipInput, VipInstance, VipObservation, Vips};
 pub use self::writer::{BackendClients, WriterInput, WriterPlan};
 pub use chinthe_election::members::{
