@@ -208,14 +208,17 @@ Examples:
   chinthe ready --node ha1")]
     Ready(ReadyArguments),
     /// Change the share of new connections of one backend, or of several at once
-    #[command(after_help = "\
+    #[command(
+        override_usage = "chinthe weight [OPTIONS] <SERVICE/BACKEND> <WEIGHT>\n                      [SERVICE/BACKEND WEIGHT]...",
+        after_help = "\
 Exit status: 0 done; 1 nothing was changed, or a node has not confirmed the change.
 
 Examples:
   chinthe weight myweb/web1 5
   chinthe weight myweb/web1 default
   chinthe weight app/blue 95 app/green 5    # a canary
-  chinthe weight app/blue 0 app/green 1     # a switch")]
+  chinthe weight app/blue 0 app/green 1     # a switch"
+    )]
     Weight(WeightArguments),
     /// Add a server to a backend with `register`
     #[command(after_help = "\
