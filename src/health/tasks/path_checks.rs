@@ -228,9 +228,8 @@ impl PathCheck {
         match self.transport {
             Transport::Tcp => self.handshake(self.address, self.source).await,
             Transport::Udp => {
-                let socket = self
-                    .open(self.address, self.source, Type::DGRAM)
-                    .map_err(of_io_error)?;
+                let socket =
+                    Self::open(self.address, self.source, Type::DGRAM).map_err(of_io_error)?;
                 datagrams::check_path(
                     UdpSocket::from_std(socket.into()).map_err(of_io_error)?,
                     self.address,
@@ -241,13 +240,11 @@ impl PathCheck {
     }
 
     async fn handshake(&self, address: SocketAddr, source: PathSource) -> Result<(), CheckFailure> {
-        let socket = self
-            .open(address, source, Type::STREAM)
-            .map_err(of_io_error)?;
+        let socket = Self::open(address, source, Type::STREAM).map_err(of_io_error)?;
         connection::handshake_with(TcpSocket::from_std_stream(socket.into()), address).await
     }
 
-    fn open(&self, address: SocketAddr, source: PathSource, kind: Type) -> io::Result<Socket> {
+    fn open(address: SocketAddr, source: PathSource, kind: Type) -> io::Result<Socket> {
         let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
         let hop_limit = if let PathSource::Own(_, limit) = source {
             limit
