@@ -202,6 +202,7 @@ fn target(server: usize) -> OverrideTarget {
 }
 
 /// The incidents.
+#[expect(clippy::unnecessary_wraps, reason = "all incidents have one type")]
 impl Run {
     fn fail_writer(&mut self) -> Outcome {
         let backend = self.writer;
@@ -217,7 +218,9 @@ impl Run {
         let (count, writer) = (1 + self.random.below(self.nodes), self.writer);
         let first = self.random.below(self.nodes);
         let cut: Vec<_> = (first..first + count).map(|n| n % self.nodes).collect();
-        (cut.iter()).for_each(|machine| self.set_reach(*machine, writer, false));
+        for &machine in &cut {
+            self.set_reach(machine, writer, false);
+        }
         self.pass(SETTLING);
         if 2 * count > self.nodes {
             self.replace_writer();
@@ -229,7 +232,9 @@ impl Run {
                 }
             }
         }
-        (cut.iter()).for_each(|machine| self.set_reach(*machine, writer, true));
+        for &machine in &cut {
+            self.set_reach(machine, writer, true);
+        }
         Ok(())
     }
 
@@ -347,7 +352,9 @@ impl Run {
         let may_choose = !majority || 2 * side.len() > count;
         self.split(&sides);
         if self.random.coin() {
-            (side.iter()).for_each(|machine| self.set_reach(*machine, writer, false));
+            for &machine in &side {
+                self.set_reach(machine, writer, false);
+            }
             self.pass(SETTLING);
             if may_choose {
                 self.replace_writer();
@@ -364,7 +371,9 @@ impl Run {
             }
             self.pass(SETTLING / 2);
         }
-        (side.iter()).for_each(|machine| self.set_reach(*machine, writer, true));
+        for &machine in &side {
+            self.set_reach(machine, writer, true);
+        }
         self.heal();
         if majority || side.len() == count {
             return Ok(());
