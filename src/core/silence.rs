@@ -29,6 +29,9 @@ pub struct SilenceReport {
     streak: Option<(u32, u32, u32)>,
     #[serde(rename = "re", default, skip_serializing_if = "Option::is_none")]
     reply: Option<u32>,
+    /// Differs in each new report. The ages alone don't, if the address replies all the time.
+    #[serde(rename = "n")]
+    serial: u16,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -180,6 +183,7 @@ impl Silences {
             streak: (suspect.own.streak)
                 .map(|own| (number(own.clients.into()), age(own.first), age(own.last))),
             reply: suspect.own.replied_at.map(age),
+            serial: now.since(Time::ZERO).as_millis() as u16,
         };
         shared.into_iter().map(report).collect()
     }

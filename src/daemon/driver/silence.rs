@@ -12,8 +12,8 @@ use chinthe_wire::member_id;
 
 /// The ages in the reports change all the time, so a shorter interval would flood gossip.
 const INTERVAL: Duration = Duration::from_millis(900);
-/// A report has about 80 bytes, and 160 at most.
-const REPORTS_PER_SLOT: usize = 60;
+/// A report has about 90 bytes, and 170 at most.
+const REPORTS_PER_SLOT: usize = 55;
 
 #[derive(Default)]
 pub(crate) struct SilentBackends {
