@@ -51,7 +51,7 @@ const VARIABLES: [(&str, &str); 11] = [
     ("$job", ".+"),
     ("$cluster", ".*"),
     ("$instance", ".+"),
-    ("$service", "myweb"),
+    ("$service", "myweb|db"),
     ("$vip", "vi_1"),
     ("${datasource}", "prometheus"),
     ("$datasource", "prometheus"),

@@ -42,7 +42,7 @@ fn start(
     sandbox: Sandbox,
     reply: impl Fn(char, TcpStream) -> io::Result<()> + Clone + Send + 'static,
 ) -> Result<Cluster, Box<dyn Error>> {
-    let lab = (cluster::default_cluster(sandbox).without_daemons()).start()?;
+    let lab = (cluster::default_cluster(sandbox).nodes(3).without_daemons()).start()?;
     for (name, port) in ('a'..='d').zip(9001..) {
         let listener = listen_on(lab.machine("web1")?, (Ipv4Addr::UNSPECIFIED, port))?;
         let reply = reply.clone();
@@ -118,7 +118,7 @@ fn a_standby_shows_which_backend_is_slow_and_which_one_resets(sandbox: Sandbox) 
         assert_eq!((new, resets), expected, "{text}");
         assert_eq!(median.parse::<f64>()? > 500.0, name == 'b', "{text}");
     }
-    assert!(ha2.get("/")?.contains(r#""Resets (last minute)">3<"#));
+    assert!(ha2.get("/")?.contains(r#""Resets (1 min)">3<"#));
     let refusal = ha2.command().args(["status", "ap"]).exit_with(&[1])?;
     assert!(refusal.contains("no service called `ap`"), "{refusal}");
 

@@ -92,6 +92,7 @@ fn samples(entry: &str) -> Vec<Sample> {
     match entry {
         "add" | "remove" => of_backends(&backends[3..], json!({ "registered": entry == "add" })),
         "drain" | "maint" | "ready" => of_backends(&backends, json!({ "state": entry })),
+        "switch" => of_backends(&backends[..2], json!({ "writer": true })),
         "weight" => {
             let mut all = of_backends(&backends, json!({ "weight": 1 }));
             let weights = ["myweb/x", "app/x"].map(|name| json!({ "backend": name, "weight": 1 }));

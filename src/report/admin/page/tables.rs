@@ -367,7 +367,7 @@ fn backend_table(
                         td data-label="Open" { (backend.connections_text()) }
                         td data-label="Total" { (backend.cluster_total()) }
                         @for (name, figure) in MINUTE_COLUMNS.into_iter().zip(last_minute(backend)) {
-                            td.minute data-label=(format!("{name} (last minute)")) { (figure) }
+                            td.minute data-label=(format!("{name} (1 min)")) { (figure) }
                         }
                     }
                 }
