@@ -26,6 +26,9 @@ const STEP: Duration = Duration::from_millis(100);
 const SETTLING: Duration = Duration::from_millis(4500);
 /// The sides of a partition have one writer this long after its end.
 const REUNION: Duration = Duration::from_millis(1500);
+/// A server that has lately failed may do so at random. It then moves a VIP only after this time
+/// (`POLICY.md`, "The proof").
+const LASTING_DIFFERENCE: Duration = Duration::from_secs(60);
 
 type Outcome = Result<(), String>;
 
@@ -37,6 +40,8 @@ struct Run {
     /// The writer and the stale servers, by the rules of the guide.
     writer: usize,
     stale: BTreeSet<usize>,
+    /// The servers whose checks have failed on some node.
+    unsteady: BTreeSet<usize>,
     story: Vec<String>,
 }
 
@@ -67,6 +72,7 @@ impl Run {
             nodes: count - usize::from(common.witness.is_some()),
             writer: 0,
             stale: BTreeSet::new(),
+            unsteady: BTreeSet::new(),
             story: Vec::new(),
         }
     }
@@ -93,6 +99,9 @@ impl Run {
 
     fn inject(&mut self, fault: &Fault) {
         self.story.push(format!("{:?} {fault:?}", self.world.now));
+        if let Fault::Reach { backend, .. } | Fault::Backend { backend, .. } = fault {
+            self.unsteady.insert(*backend);
+        }
         self.world.inject(fault);
     }
 
@@ -218,6 +227,7 @@ impl Run {
         let (count, writer) = (1 + self.random.below(self.nodes), self.writer);
         let first = self.random.below(self.nodes);
         let cut: Vec<_> = (first..first + count).map(|n| n % self.nodes).collect();
+        let was_unsteady = self.unsteady.contains(&writer);
         for &machine in &cut {
             self.set_reach(machine, writer, false);
         }
@@ -225,9 +235,14 @@ impl Run {
         if 2 * count > self.nodes {
             self.replace_writer();
         } else {
+            if cut.iter().any(|machine| self.servers()[*machine].is_some()) {
+                return Err("a node without the writer uses a server".into());
+            }
+            if was_unsteady {
+                self.pass(LASTING_DIFFERENCE);
+            }
             for machine in &cut {
-                let daemon = self.world.daemon_mut(*machine);
-                if daemon.proxy.server().is_some() || daemon.core.vips()[0].gets_clients() {
+                if self.world.daemon_mut(*machine).core.vips()[0].gets_clients() {
                     return Err(format!("n{} serves without the writer", machine + 1));
                 }
             }
