@@ -21,7 +21,9 @@ fn shell(
     line: &str,
 ) -> Result<Command, Box<dyn Error>> {
     let file = read_for(machine, "autoscaling/app.env")?;
-    let file = file.replace("THE_TOKEN", token).replace("blue", group);
+    let file = file
+        .replace("=THE_TOKEN", &format!("={token}"))
+        .replace("blue", group);
     let variables = file.lines().filter_map(|line| line.split_once('='));
     let programs = Path::new(CHINTHE).parent().ok_or("no directory")?;
     let path = format!(

@@ -68,7 +68,9 @@ impl<'a> Server<'a> {
             .args(["--write-recovery-conf", "--checkpoint=fast", "--pgdata"]);
         copy.arg(&self.data).env("PGPASSWORD", "change-me");
         copy.succeed()?;
-        Ok(())
+        // The socket is in the data directory here, so the copy has the primary's lock on it.
+        let lock = self.machine.run_directory().join("data/.s.PGSQL.5432.lock");
+        Ok(fs::remove_file(lock)?)
     }
 
     fn start(&self) -> Outcome {
