@@ -631,6 +631,10 @@ fn upgrade_from_previous_release(
     let first_term = term(cluster.node("ha1")?)?;
     run(cluster.node("ha3")?, &["weight", "myweb/web1", "7"])?;
     run(cluster.node("ha1")?, &["block", "198.51.100.7"])?;
+    // An upgraded node gets no events from the others until they are upgraded, too.
+    cluster.await_all("the event on all nodes", |node| {
+        run(node, &["events"]).is_ok_and(|events| events.contains("override.set"))
+    })?;
     install(CHINTHE)?;
     let mut sessions = Vec::new();
     let mut upgraded = Vec::new();
