@@ -439,9 +439,9 @@ fn status_and_page_of_a_backup_show_the_connections_of_the_holder(sandbox: Sandb
             .map(|line| line.split_whitespace().collect::<Vec<_>>());
         let of_backends = rows
             .clone()
-            .filter(|row| row.len() > 6 && row[0].starts_with("web"));
+            .filter(|row| row.len() > 3 && row[0].starts_with("web"));
         of_backends
-            .filter_map(|row| row[6].parse::<usize>().ok())
+            .filter_map(|row| row[3].parse::<usize>().ok())
             .sum::<usize>()
             == open
             && rows
