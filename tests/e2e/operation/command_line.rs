@@ -318,6 +318,7 @@ fn the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits() -> 
     let url = lines
         .find_map(|line| line.strip_prefix("Its status page is ").map(str::to_owned))
         .ok_or("no page")?;
+    let (url, _token) = url.split_once('#').ok_or("no token")?;
     let get = |path: &str| {
         Command::new("curl")
             .args(["-sf", "--noproxy", "*", &format!("{url}{path}")])

@@ -60,6 +60,8 @@ pub enum ConfigSource {
     Text(String),
     /// One text per node, in order. Further nodes use the last one.
     Texts(Vec<String>),
+    /// The default cluster, in which this token has all rights.
+    WithToken(String),
 }
 
 /// The settings of a new lab; see [`Lab::builder`].
@@ -210,6 +212,7 @@ impl Builder {
         let backends = backends(self.backends);
         let text = match &self.config {
             ConfigSource::Default => settings::default_cluster(&nodes, &backends),
+            ConfigSource::WithToken(token) => settings::with_token(&nodes, &backends, token),
             ConfigSource::Kernel => settings::with_sessions(&nodes, &backends, "kernel"),
             ConfigSource::Proxied => settings::with_sessions(&nodes, &backends, "proxy"),
             ConfigSource::AllActive => settings::with_sessions(&nodes, &backends, "proxy")

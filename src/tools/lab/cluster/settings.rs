@@ -3,6 +3,8 @@
 use std::fmt::Write;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
+use chinthe_config::{Token, hex};
+
 use crate::network::machine::{INTERFACE, PREFIX, PREFIX_IPV6, ipv6};
 use crate::system::namespace::RUN;
 
@@ -64,6 +66,19 @@ pub(crate) fn default_cluster(
         ));
     }
     text
+}
+
+/// The default cluster, in which `token` has all rights.
+pub(crate) fn with_token(
+    nodes: &[(String, Ipv4Addr)],
+    backends: &[(String, Ipv4Addr)],
+    token: &str,
+) -> String {
+    format!(
+        "{}\n[[admin.token]]\nname = \"lab\"\nsha256 = \"{}\"\nmay = [\"all\"]\n",
+        default_cluster(nodes, backends),
+        hex(&Token::hash(token.as_bytes()))
+    )
 }
 
 /// The file of the demo's check, in the run directory of a node. The check fails when the file has

@@ -41,9 +41,18 @@ const COMMANDS: [&str; 13] = [
 ];
 
 /// Prints what a user needs for the first step.
-pub(super) fn print_overview(target: SocketAddr, url: Option<&str>, page: SocketAddr) {
+pub(super) fn print_overview(
+    target: SocketAddr,
+    url: Option<&str>,
+    page: SocketAddr,
+    token: Option<&str>,
+) {
     println!("A test cluster runs on this machine. Its VIP is {target}.");
-    println!("Its status page is http://{page}/");
+    let fragment = token.map(|token| format!("#token={token}"));
+    println!(
+        "Its status page is http://{page}/{}",
+        fragment.unwrap_or_default()
+    );
     if let Some(url) = url {
         println!("To reach the VIP from another terminal: curl {url}");
     }

@@ -13,13 +13,14 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use chinthe_config::{self as config, ErrorReport, Failure, LARGEST_FILE, Text};
 use chinthe_model::Tracked;
 
 use self::runner::Runner;
 use self::script::Line;
+use crate::cluster::client::ClientPlan;
 use crate::cluster::sandbox::{Sandbox, enter};
 use crate::cluster::settings;
 use crate::cluster::{ConfigSource, Lab};
@@ -29,6 +30,8 @@ use crate::system::port_forward;
 
 /// The default port on 127.0.0.1.
 const USUAL_PORT: u16 = 8080;
+/// The time between two requests of the client in a lab without a script.
+const TRAFFIC_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The options of `chinthe lab`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -231,6 +234,10 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
     };
     let nodes = options.nodes.max(least_nodes);
     let backends = options.backends.max(least_backends);
+    // A user's own file keeps its own tokens.
+    let has_token = config == ConfigSource::Default && script.is_none();
+    let token = has_token.then(new_token).transpose()?;
+    let config = token.clone().map_or(config, ConfigSource::WithToken);
     let lab = Lab::builder(sandbox)
         .nodes(nodes)
         .backends(backends)
@@ -253,9 +260,20 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
         Ok(())
     } else {
         let page = serve_page(&runner, page).map_err(not_forwarded)?;
-        interactive::print_overview(target, url.as_deref(), page);
+        interactive::print_overview(target, url.as_deref(), page, token.as_deref());
+        // The plots of the page need some traffic.
+        let _traffic = runner.lab.client(ClientPlan {
+            interval: TRAFFIC_INTERVAL,
+            ..ClientPlan::of(target)
+        })?;
         interactive::run_commands(&mut runner)
     }
+}
+
+/// A token that other users of the host can't guess.
+fn new_token() -> Result<String, LabError> {
+    let secret = config::new_secret().map_err(LabError::system("make a token"))?;
+    Ok(config::hex(&config::Token::hash(secret.as_bytes())[..16]))
 }
 
 /// Shows the status page of the VIP's holder, else of another node that runs. Returns its address

@@ -28,7 +28,7 @@ const COUNT_AGE: Duration = Duration::from_millis(600);
 pub(crate) struct Runner {
     pub(crate) lab: Lab,
     pub(crate) monitor: Arc<ArpMonitor>,
-    /// `None` between two interactive commands, so that its requests don't disturb manual ones.
+    /// Measures the gaps. `None` between two interactive commands, because it sends many requests.
     client: Option<Client>,
     vip: SocketAddr,
     began: Instant,
