@@ -88,6 +88,23 @@ impl<T: Serialize + DeserializeOwned, const COUNT: usize> Slots<T, COUNT> {
         self.keys().filter_map(parse).collect()
     }
 
+    /// The pair that publishes one `item`, or with `None` withdraws it.
+    pub fn write_slot(&self, slot: usize, item: Option<&T>) -> Pair {
+        let text = item.map(to_ascii_json).unwrap_or_default();
+        (format!("{}{slot}", self.0), text)
+    }
+
+    /// The valid items among a node's `values` that differ from those `before`, each with its slot.
+    pub fn read_changed(&self, values: &Values, before: &Values) -> Vec<(usize, T)> {
+        let parse = |(slot, key): (usize, String)| {
+            let text = values
+                .get(&key)
+                .filter(|text| before.get(&key) != Some(*text))?;
+            Some((slot, serde_json::from_str(text).ok()?))
+        };
+        self.keys().enumerate().filter_map(parse).collect()
+    }
+
     fn keys(&self) -> impl Iterator<Item = String> {
         (0..COUNT).map(|slot| format!("{}{slot}", self.0))
     }

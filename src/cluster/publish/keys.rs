@@ -47,6 +47,8 @@ keys! {
     PROBLEMS: Slots<serde_json::Value, 10> = "pb/";
     /// The id of each service and backend that has had connections, with the open ones and their total.
     CONNECTIONS: Slots<Vec<(u64, u64, u64)>, 16> = "work/";
+    /// The latest samples of each service's traffic, as a ring. Empty on a node without traffic.
+    TRAFFIC: Slots<serde_json::Value, 16> = "load/";
     /// The clients without a reply, and the last reply, of each address of a backend that may be silent.
     SILENCES: Slots<Vec<SilenceReport>, 4> = "mute/";
     /// The fingerprint of the table of overrides.

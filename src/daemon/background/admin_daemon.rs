@@ -25,7 +25,8 @@ use chinthe_report::admin::{
 use chinthe_report::observe::{list_overrides, member_statuses};
 use chinthe_report::reporter::StatusObserver;
 use chinthe_report::status::{
-    ClientFilter, ClientList, ClusterTraffic, ConnectionList, Member, Snapshot, Status, Summary,
+    ClientFilter, ClientList, ClusterTraffic, ConnectionList, Member, ServiceHistory, Snapshot,
+    Status, Summary,
 };
 use chinthe_report::telemetry::{
     DaemonCounters, Event, MetricsFormat, TAKEOVER_EVENTS, Tracing, log,
@@ -89,6 +90,19 @@ impl Daemon for AdminDaemon {
     fn traffic(&self) -> oneshot::Receiver<Arc<ClusterTraffic>> {
         let traffic = self.traffic.clone();
         spawn(async { Some(traffic.collect().await) })
+    }
+
+    fn history(&self, service: Option<&str>) -> Listed<Vec<ServiceHistory>> {
+        let latest = (self.observer.latest_snapshot()).ok_or("the node is starting")?;
+        let config = &latest.snapshot.node.config;
+        if let Some(name) = service {
+            find_name(
+                "service",
+                name,
+                config.services.iter().map(|one| &*one.name),
+            )?;
+        }
+        Ok(self.observer.service_histories(config, service))
     }
 
     fn members(&self) -> Vec<Member> {
@@ -191,6 +205,7 @@ impl Daemon for AdminDaemon {
             _ => None,
         };
         let (driver, clients, force) = (self.driver.clone(), self.clients.clone(), request.force);
+        let is_dry_run = request.dry_run;
         let set = move || {
             driver.send_request(|answer| DriverNotification::SetOverride {
                 request: Box::new(request),
@@ -211,7 +226,7 @@ impl Daemon for AdminDaemon {
                 return Some(Err(refused));
             }
             let mut result = set().await.ok()?;
-            if let Ok(reply) = &mut result {
+            if !is_dry_run && let Ok(reply) = &mut result {
                 let (ended, warning) = clients.count_ended(network, service).await;
                 reply.ended = Some(ended);
                 reply.warnings.extend(warning);

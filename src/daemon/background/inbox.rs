@@ -333,6 +333,7 @@ mod tests {
             let request = OverrideRequest {
                 further_weights: Vec::new(),
                 wait: false,
+                dry_run: false,
                 owner: None,
                 close_after: None,
                 reason: None,

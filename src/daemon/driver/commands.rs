@@ -9,16 +9,24 @@ use chinthe_cluster::TURN_TIMEOUT;
 use chinthe_config::{ErrorReport, Failure, duration_text};
 use chinthe_core::{
     Input, NodeInput, OverrideCommand, OverrideKind, OverrideStamp, OverrideTarget,
+    TargetedOverride, Time,
 };
 use chinthe_privileged::clock;
 use chinthe_report::admin::{
-    Operator, OverrideEntry, OverrideRefused, OverrideReply, OverrideRequest, OverrideSetting,
-    network_text, target_text,
+    Operator, OverrideEntry, OverrideRefused, OverrideReply, OverrideRequest, OverrideResult,
+    OverrideSetting, network_text, target_text,
 };
 use chinthe_report::exchange::wall_clock_unix_ms;
 use chinthe_report::observe::{override_entry, overrides_of_target};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::member_id;
+
+/// What an accepted request does.
+struct Plan {
+    command: OverrideCommand,
+    entries: Vec<TargetedOverride>,
+    warnings: Vec<Failure>,
+}
 
 impl Driver {
     /// Carries out an operator's request, or lets it wait for this node's turn.
@@ -26,7 +34,11 @@ impl Driver {
         let WaitingCommand {
             request, operator, ..
         } = &waiting;
-        if overrides::new_command(request, operator).needs_turn() {
+        if request.dry_run {
+            let verdict = self.predict_reply(request, operator);
+            // The send fails only if the admin client has disconnected.
+            let _ = waiting.answer.send(verdict);
+        } else if overrides::new_command(request, operator).needs_turn() {
             self.commands.waiting.push(waiting);
             self.network.view.request_turn(&self.core);
         } else {
@@ -108,14 +120,27 @@ impl Driver {
         }
     }
 
-    /// Validates and sets an operator's override, such as a drain or the move of a VIP. Returns the
-    /// command, the stamp of its last entry, and the warnings.
-    fn set_override(
-        &mut self,
+    /// The verdict on a request that changes nothing.
+    fn predict_reply(&self, request: &OverrideRequest, operator: &Operator) -> OverrideResult {
+        let now = clock::now();
+        let mut warnings = self.judge_request(request, operator, now)?.warnings;
+        // After a real drain, the status has this note.
+        warnings.extend(overrides::warn_of_last_spare(
+            &self.core, &self.node, request, now,
+        ));
+        Ok(OverrideReply {
+            warnings,
+            ..OverrideReply::default()
+        })
+    }
+
+    fn judge_request(
+        &self,
         request: &OverrideRequest,
         operator: &Operator,
-    ) -> Result<(OverrideCommand, OverrideStamp, Vec<Failure>), OverrideRefused> {
-        let (core, node, now) = (&self.core, &self.node, clock::now());
+        now: Time,
+    ) -> Result<Plan, OverrideRefused> {
+        let (core, node) = (&self.core, &self.node);
         let command = overrides::resolve_command(core, node, request, operator)?;
         let warning = client_orders::check_effect(&node.config, core.overrides(), request, now)?;
         let entries = (core.plan_command(&command, now, wall_clock_unix_ms()))
@@ -124,6 +149,26 @@ impl Driver {
         overrides::check_vip_move_can_succeed(core, node, &command.target, request, now)?;
         let mut warnings = refusals::warn_of_removal(&command, core, node, now);
         warnings.extend(warning);
+        Ok(Plan {
+            command,
+            entries,
+            warnings,
+        })
+    }
+
+    /// Validates and sets an operator's override, such as a drain or the move of a VIP. Returns the
+    /// command, the stamp of its last entry, and the warnings.
+    fn set_override(
+        &mut self,
+        request: &OverrideRequest,
+        operator: &Operator,
+    ) -> Result<(OverrideCommand, OverrideStamp, Vec<Failure>), OverrideRefused> {
+        let now = clock::now();
+        let Plan {
+            command,
+            entries,
+            warnings,
+        } = self.judge_request(request, operator, now)?;
         let mut last = None;
         for (target, entry) in entries {
             let stamp = *last.insert(entry.stamp);

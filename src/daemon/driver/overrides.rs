@@ -6,7 +6,7 @@ use chinthe_report::exchange::wall_clock_unix_ms;
 use super::addresses;
 use crate::setup::Node;
 use crate::setup::errors::find_name;
-use chinthe_config::Vip;
+use chinthe_config::{Failure, Vip};
 use chinthe_core::{
     AdminState, Core, MemberId, MoveRefusal, OverrideCommand, OverrideTarget, OverrideValue, Time,
 };
@@ -108,14 +108,7 @@ pub(super) fn check_drain_keeps_vips_served(
     if request.force || request.settings == [OverrideSetting::State(AdminState::Ready)] {
         return Ok(());
     }
-    let members = core
-        .roster()
-        .nodes_expected_to_run()
-        .map(|record| &*record.name);
-    let mut drained: Vec<_> = members.chain([&*node.identity.name]).collect();
-    drained.retain(|other| {
-        other != name && core.overrides().node_state(other, now) != AdminState::Ready
-    });
+    let drained = other_drained_nodes(core, node, name, now);
     let without: Vec<_> = drained
         .iter()
         .copied()
@@ -153,6 +146,47 @@ pub(super) fn check_drain_keeps_vips_served(
         return refuse("the ports of another node are not checked yet".into(), true);
     }
     Ok(())
+}
+
+/// The drained nodes, except the one with this `name`.
+fn other_drained_nodes<'a>(core: &'a Core, node: &'a Node, name: &str, now: Time) -> Vec<&'a str> {
+    let members = core.roster().nodes_expected_to_run();
+    let names = members
+        .map(|record| &*record.name)
+        .chain([&*node.identity.name]);
+    let is_drained = |other: &str| core.overrides().node_state(other, now) != AdminState::Ready;
+    names
+        .filter(|other| *other != name && is_drained(other))
+        .collect()
+}
+
+/// The warning before the drain of a node, if a VIP then depends on a single node.
+pub(super) fn warn_of_last_spare(
+    core: &Core,
+    node: &Node,
+    request: &OverrideRequest,
+    now: Time,
+) -> Option<Failure> {
+    let OverrideTarget::Node { node: name } = &request.target else {
+        return None;
+    };
+    if request.settings == [OverrideSetting::State(AdminState::Ready)] {
+        return None;
+    }
+    let drained = other_drained_nodes(core, node, name, now).into_iter();
+    let without: Vec<_> = drained.chain([&**name]).map(member_id).collect();
+    let order = core.node_order(now);
+    let vip = core.vips().iter().find(|vip| {
+        let also_next = without
+            .iter()
+            .copied()
+            .chain(order.next_holder(vip.id(), &without));
+        (order.check_served_without(vip.id(), &also_next.collect::<Vec<_>>())).is_err()
+    })?;
+    Some(Failure::new(
+        format!("without `{name}`, `{}` has no spare node", vip.name()),
+        "keep the drain short: the failure of another node would be an outage",
+    ))
 }
 
 /// Refuses a request to move a VIP unless the destination node would then rank first among the
@@ -342,6 +376,7 @@ mod tests {
         let request = OverrideRequest {
             further_weights: Vec::new(),
             wait: false,
+            dry_run: false,
             close_after: None,
             force: false,
             owner: None,

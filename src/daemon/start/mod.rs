@@ -377,6 +377,7 @@ fn start_parts(
     let observer = Arc::new(StatusObserver::new(
         report.status.subscribe(),
         Arc::downgrade(&services.proxy),
+        Arc::clone(&report.history),
     ));
     let clients = ClusterClients {
         observer: Arc::clone(&observer),

@@ -14,7 +14,8 @@ use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideReply, OverrideRequest};
 use crate::status::schemas::Warning;
 use crate::status::{
-    ClientFilter, ClientList, ClusterTraffic, ConnectionList, Member, Status, Summary,
+    ClientFilter, ClientList, ClusterTraffic, ConnectionList, Member, ServiceHistory, Status,
+    Summary,
 };
 use crate::telemetry::MetricsFormat;
 use chinthe_config::{Access, ErrorReport, Token};
@@ -51,6 +52,10 @@ pub trait Daemon {
     /// The last minute of all nodes. It doesn't wait long for any of them.
     fn traffic(&self) -> oneshot::Receiver<Arc<ClusterTraffic>> {
         oneshot::channel().1
+    }
+    /// The last 15 minutes of one service, or of all.
+    fn history(&self, _service: Option<&str>) -> Listed<Vec<ServiceHistory>> {
+        Ok(Vec::new())
     }
 
     /// `admin.node_access` of the running configuration.

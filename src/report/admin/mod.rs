@@ -16,6 +16,7 @@ mod daemon;
 mod event_store;
 mod events;
 mod events_api;
+mod history_api;
 mod host_names;
 mod http;
 mod local_node;

@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 use super::access::Permissions;
 use super::daemon::Reloaded;
 use super::events::EventList;
+use super::history_api::History;
 use super::http::{JSON, PROBLEM_JSON, ProblemDocument};
 use super::monitoring_api::ScrapeTarget;
 use super::overrides::{OverrideList, OverrideReply, RequestJson};
@@ -89,6 +90,13 @@ fn describe_reading(api: &mut Description) {
         "service",
         "Only this service, its VIPs and their problems. An unknown name gets the status 404.",
     );
+    api.get::<History>(
+        "/api/v1/history",
+        "history",
+        "The traffic of each service in the last 15 minutes, through all nodes together.",
+    )
+    .optional("service", "Only this service.")
+    .errors(&[UNKNOWN_NAME]);
     let events = api.get::<EventList>(
         "/api/v1/events",
         "events",

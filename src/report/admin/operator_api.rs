@@ -55,7 +55,7 @@ pub(super) async fn set_override(
 ) -> Result<Reply, Reply> {
     let request = read_override(request).await?;
     visitor.permit(Action::Override(&request))?;
-    if !request.wait {
+    if !request.wait || request.dry_run {
         return Ok(json(&carry_out(&request, visitor, daemon).await?));
     }
     refresh(daemon).await;
@@ -113,7 +113,7 @@ async fn carry_out(
             Some(Err(OverrideRefused::Harmful { may_pass: true, .. }
                 | OverrideRefused::Impossible { may_pass: true, .. }))
         );
-        if !may_pass || tokio::time::Instant::now() >= deadline {
+        if !may_pass || request.dry_run || tokio::time::Instant::now() >= deadline {
             break result;
         }
         tokio::time::sleep(RETRY_INTERVAL).await;

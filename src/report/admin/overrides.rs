@@ -43,6 +43,8 @@ pub struct OverrideRequest {
     pub further_weights: Vec<(OverrideTarget, Option<u16>)>,
     /// Reply only when the change has had its effect, as with `--wait`.
     pub wait: bool,
+    /// Only judge the request, and change nothing.
+    pub dry_run: bool,
     /// How long the override lasts. Without a duration it lasts until the next one replaces it.
     pub duration: Option<Duration>,
     /// For the drain or maintenance of a backend: the time after which its connections are closed.
@@ -183,6 +185,7 @@ impl OverrideRequest {
             settings: vec![setting],
             further_weights: Vec::new(),
             wait: false,
+            dry_run: false,
             duration: None,
             close_after: None,
             force: false,
@@ -238,6 +241,7 @@ impl OverrideRequest {
             settings,
             further_weights,
             wait: json.wait,
+            dry_run: json.dry_run,
             close_after: (json
                 .close_after
                 .as_deref()
@@ -358,6 +362,7 @@ impl OverrideRequest {
             registered: None,
             writer: None,
             wait: self.wait,
+            dry_run: self.dry_run,
             state: None,
             weight: None,
             holder: None,
@@ -486,6 +491,9 @@ pub(super) struct RequestJson {
     /// ready or added one is up, and the VIPs have moved. The wait for connections has no time limit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     wait: bool,
+    /// Change nothing, and reply with the refusal or the warnings that the request would get now.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    dry_run: bool,
     /// Why the change is made, in 200 bytes at most.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
@@ -802,6 +810,7 @@ mod tests {
             let request = OverrideRequest {
                 further_weights: Vec::new(),
                 wait: false,
+                dry_run: false,
                 owner: None,
                 close_after: None,
                 force: false,

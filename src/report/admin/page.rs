@@ -1,14 +1,17 @@
-//! The status page: the verdict and the problems first, then the holder of each VIP, nodes,
-//! services, and the latest events.
+//! The status page: the verdict and the problems first, then a picture of the cluster, the
+//! services with their plots, and at last the clients, the nodes and the latest events.
 //!
 //! The server renders the document, without the backends that are folded away. With the script
-//! ([`SCRIPT`]), the browser fetches it again after each event and updates what has changed. Without
-//! a script, the page reloads itself.
+//! ([`SCRIPT`]), the browser fetches it again after each event and updates what has changed. The
+//! script also draws the plots, from `/api/v1/history`. Without a script, the page reloads itself.
 //! Names from other nodes are untrusted text; the template escapes them.
 
 mod clients;
 mod controls;
+mod phrases;
+mod picture;
 mod selection;
+mod services;
 mod tables;
 
 use hyper::body::Bytes;
@@ -17,18 +20,25 @@ use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, html};
 use tracing::Level;
 
+use self::controls::May;
+use self::phrases::{duration, or_dash, with_names};
 use self::selection::Selection;
-use self::tables::or_dash;
-use super::access::Visitor;
+use super::access::{Action, Visitor};
 use super::context::Context;
-use super::http::{Reply, reply, with_header};
+use super::http::{Reply, parameter, reply, with_header};
 use super::overrides::OverrideList;
 use crate::status::text::vip_state_text;
-use crate::status::{ClientList, MemberState, ProblemText, Serving, Status};
+use crate::status::{
+    AdminState, ClientList, MemberState, ProblemText, Serving, Status, Subject, SubjectKind,
+};
 use crate::telemetry::timeline::{self, Line};
 
 pub(super) const STYLE: &str = "/page.css";
 pub(super) const SCRIPT: &str = "/page.js";
+pub(super) const ACTIONS_SCRIPT: &str = "/actions.js";
+pub(super) const DOM_SCRIPT: &str = "/dom.js";
+pub(super) const PLOTS_SCRIPT: &str = "/plots.js";
+pub(super) const REQUESTS_SCRIPT: &str = "/requests.js";
 pub(super) const ICON: &str = "/page.svg";
 /// The part of the page that only operators get.
 pub(super) const CLIENTS: &str = "/page/clients";
@@ -40,6 +50,8 @@ const MERGED_EVENTS: usize = 500;
 
 /// The page shows this many problems in each list. The others are folded away.
 const PROBLEMS: usize = 5;
+/// The page has this many of the folded problems, and of the further reports of one problem.
+const FOLDED_PROBLEMS: usize = 20;
 
 /// The browser may load files from this server only, and may not show the page in a frame.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
@@ -52,13 +64,14 @@ pub(super) fn page(status: &Status, query: &str, context: &Context, visitor: &Vi
     let records = records.into_iter().map(|record| reader.event(record));
     let mut events = timeline::lines(records, &context.events.nodes(&status.members));
     events.reverse();
-    events.truncate(EVENTS);
     let page = Page {
         status,
-        selection: &Selection::new(query, &status.services),
+        selection: &Selection::new(query, status),
         overrides: &context.daemon.overrides(),
         has_token: visitor.may_change_with_token() && !context.daemon.tokens().is_empty(),
-        is_operator: visitor.operator().is_ok(),
+        may: &|request| visitor.permit(Action::Override(request)).is_ok(),
+        may_force: visitor.permit(Action::Administer).is_ok(),
+        may_list_clients: visitor.permit(Action::ListClients(None)).is_ok(),
         events: &events,
         last_event,
         now: Timestamp::now(),
@@ -66,27 +79,34 @@ pub(super) fn page(status: &Status, query: &str, context: &Context, visitor: &Vi
     secured("text/html; charset=utf-8", document(&page).into_string())
 }
 
-pub(super) fn clients(list: ClientList, overrides: &OverrideList) -> Reply {
+pub(super) fn clients(
+    list: ClientList,
+    overrides: &OverrideList,
+    query: &str,
+    visitor: &Visitor,
+) -> Reply {
+    let sort = parameter(query, "sort").unwrap_or_default();
+    let may: May<'_> = &|request| visitor.permit(Action::Override(request)).is_ok();
     secured(
         "text/html; charset=utf-8",
-        clients::section(list, overrides).into_string(),
+        clients::section(list, overrides, &sort, may).into_string(),
     )
 }
 
 /// The reply with the page's style sheet, script or icon; `None` for any other path.
 pub(super) fn file(path: &str) -> Option<Reply> {
-    match path {
-        STYLE => Some(secured(
-            "text/css; charset=utf-8",
-            include_str!("page/page.css"),
-        )),
-        SCRIPT => Some(secured(
-            "text/javascript; charset=utf-8",
-            include_str!("page/page.js"),
-        )),
-        ICON => Some(secured("image/svg+xml", include_str!("page/page.svg"))),
-        _ => None,
-    }
+    const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
+    let (content_type, text) = match path {
+        STYLE => ("text/css; charset=utf-8", include_str!("page/page.css")),
+        SCRIPT => (JAVASCRIPT, include_str!("page/page.js")),
+        ACTIONS_SCRIPT => (JAVASCRIPT, include_str!("page/actions.js")),
+        DOM_SCRIPT => (JAVASCRIPT, include_str!("page/dom.js")),
+        PLOTS_SCRIPT => (JAVASCRIPT, include_str!("page/plots.js")),
+        REQUESTS_SCRIPT => (JAVASCRIPT, include_str!("page/requests.js")),
+        ICON => ("image/svg+xml", include_str!("page/page.svg")),
+        _ => return None,
+    };
+    Some(secured(content_type, text))
 }
 
 fn secured(content_type: &'static str, body: impl Into<Bytes>) -> Reply {
@@ -101,9 +121,10 @@ struct Page<'a> {
     overrides: &'a OverrideList,
     /// Whether this node accepts changes from the page.
     has_token: bool,
-    /// Whether the request had an operator's rights. The script tries a token in this way.
-    is_operator: bool,
-    /// The events to show, the latest first.
+    may: May<'a>,
+    may_force: bool,
+    may_list_clients: bool,
+    /// The latest events, the latest first.
     events: &'a [Line],
     /// The id of the latest event, from which the script follows the stream.
     last_event: u64,
@@ -112,6 +133,8 @@ struct Page<'a> {
 
 fn document(page: &Page<'_>) -> Markup {
     let status = page.status;
+    // Without the picture, a short table of the nodes takes its place.
+    let has_nodes_first = !picture::fits(status) && status.members.len() <= selection::FIRST_ROWS;
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -122,57 +145,46 @@ fn document(page: &Page<'_>) -> Markup {
                 title { (title(status)) }
                 link rel="icon" href=(ICON) type="image/svg+xml";
                 link rel="stylesheet" href=(STYLE);
-                script src=(SCRIPT) defer {}
+                script type="module" src=(SCRIPT) {}
                 noscript { meta http-equiv="refresh" content="5"; }
             }
-            body data-operator[page.is_operator] {
+            body {
                 header {
                     img src=(ICON) alt="" width="36" height="36";
                     div {
                         h1 { (status.cluster) }
                         p #seen { "seen from " strong { (status.node) } }
                     }
+                    nav aria-label="Parts of the page" {
+                        a href="#services" { "Services" } a href="#clients" { "Clients" }
+                        a href="#nodes" { "Nodes" } a href="#events" { "Events" }
+                    }
                     (controls::forms(page.has_token))
                 }
                 p #stale role="alert" hidden {}
-                main data-last-event=(page.last_event) data-running=(running_nodes(status)) {
+                main data-last-event=(page.last_event) data-may-force[page.may_force] data-may-list-clients[page.may_list_clients] {
                     (problems(status))
-                    (tables::vips(status, page.overrides, page.now))
+                    (picture::cluster(page))
                     (controls::pending(status, page.overrides))
+                    @if has_nodes_first { (tables::nodes(page)) }
                     (tables::overrides(status))
-                    (tables::nodes(status))
+                    (services::all(page))
                     section #clients data-live aria-label="Clients" {}
-                    (tables::missing_traffic(status))
-                    @for service in &status.services { (tables::service(service, status, page.selection, page.now)) }
-                    div.pair {
-                        (node(status))
-                        (events(page.events))
-                    }
+                    @if !has_nodes_first { (tables::nodes(page)) }
+                    (events(&page.events[..page.events.len().min(EVENTS)]))
+                    (node(status, page.now))
                 }
                 (controls::dialog())
                 footer {
                     p {
                         "For programs: "
                         a href="/api/v1/status" { "status" } ", " a href="/api/v1/events" { "events" } ", "
-                        a href="/metrics" { "metrics" }
+                        a href="/api/v1/history" { "history" } ", " a href="/metrics" { "metrics" }
                     }
                 }
             }
         }
     }
-}
-
-/// The nodes whose connections are in the totals.
-fn running_nodes(status: &Status) -> String {
-    let is_running = |state| matches!(state, MemberState::Alive | MemberState::Suspect);
-    let running = status
-        .members
-        .iter()
-        .filter(|member| is_running(member.state));
-    running
-        .map(|member| &*member.name)
-        .collect::<Vec<_>>()
-        .join(" ")
 }
 
 /// The text of the browser's tab: the holder of each VIP, with a `!` in front if there is a
@@ -202,8 +214,13 @@ fn problems(status: &Status) -> Markup {
         html! {
             @for problem in problems {
                 li {
-                    (with_names(&problem.message)) " "
-                    @for entry in &problem.also { span.hint { "also: " (with_names(&entry.message)) } " " }
+                    @match row_of(&problem.subject, status) {
+                        Some(id) => a href=(format!("#{id}")) { (with_names(&problem.message)) },
+                        None => (with_names(&problem.message)),
+                    }
+                    " "
+                    @for entry in problem.also.iter().take(FOLDED_PROBLEMS) { span.hint { "also: " (with_names(&entry.message)) } " " }
+                    @if problem.also.len() > FOLDED_PROBLEMS { span.hint { "and " (problem.also.len() - FOLDED_PROBLEMS) " more" } " " }
                     span.hint { (with_names(&problem.hint)) }
                 }
             }
@@ -217,7 +234,11 @@ fn problems(status: &Status) -> Markup {
                     (items(shown))
                     @if !folded.is_empty() {
                         li.folded {
-                            details id=(format!("more-{class}")) { summary { (folded.len()) " more" } ul { (items(folded)) } }
+                            details id=(format!("more-{class}")) {
+                                summary { (folded.len()) " more" }
+                                ul { (items(&folded[..folded.len().min(FOLDED_PROBLEMS)])) }
+                                @if folded.len() > FOLDED_PROBLEMS { p.hint { code { "chinthe status" } " has all of them." } }
+                            }
                         }
                     }
                 }
@@ -234,26 +255,39 @@ fn problems(status: &Status) -> Markup {
     }
 }
 
-/// Renders a sentence in which the names between backquotes are bold.
-fn with_names(sentence: &str) -> Markup {
-    html! {
-        @for (index, part) in sentence.split('`').enumerate() {
-            @if index % 2 == 1 { strong { (part) } } @else { (part) }
+/// The id of the row of a problem's subject, if the page can show one.
+fn row_of(subject: &Subject, status: &Status) -> Option<String> {
+    let name = subject.to_string();
+    let has_service = status
+        .services
+        .iter()
+        .any(|one| Some(&*one.name) == subject.service());
+    let kind = match subject.kind {
+        SubjectKind::Backend if has_service => "backend",
+        SubjectKind::Service if has_service => "service",
+        SubjectKind::Vip if status.vips.iter().any(|vip| vip.name == name) => "vip",
+        SubjectKind::Node | SubjectKind::Member
+            if status.members.iter().any(|one| one.name == name) =>
+        {
+            "member"
         }
-    }
+        _ => return None,
+    };
+    Some(format!("{kind}-{name}"))
 }
 
-/// Details of the node that serves the page.
-fn node(status: &Status) -> Markup {
+/// What only maintainers need to know about the node that serves the page.
+fn node(status: &Status, now: Timestamp) -> Markup {
     let own = status.own_member();
+    let admin = own.and_then(|own| own.admin).unwrap_or_default();
     let alive = status
         .members
         .iter()
         .filter(|member| member.state == MemberState::Alive)
         .count();
     html! {
-        section #node aria-labelledby="node-title" {
-            h2 #node-title { "Node " (status.node) }
+        details #node {
+            summary { h2 { "Details of " (status.node) } }
             dl {
                 dt { "Ready" }
                 dd { @if status.ready { span.good { "yes" } } @else { span.bad { "no" } } }
@@ -273,9 +307,11 @@ fn node(status: &Status) -> Markup {
                 @for vip in &status.vips {
                     dt { (vip.name) }
                     dd {
-                        (vip_state_text(vip.state)) " on " (vip.interface) ", priority " (vip.effective_priority)
+                        @if admin == AdminState::Ready { (vip_state_text(vip.state)) } @else { "no candidate (" (admin.as_str()) ")" }
+                        " for " (duration(vip.since, now)) " on " (vip.interface) ", term " (vip.term) ", priority " (vip.effective_priority)
                         " (base " (vip.base_priority) "), "
                         @if let Some(reason) = &vip.fence_missing { "no fence: " (reason) } @else { "fence on (a packet filter silences the VIP if this node hangs)" }
+                        @if let Some(results) = vip.path_text() { "; path check: " (results) }
                     }
                 }
                 @if let Some(own) = own {
@@ -306,7 +342,7 @@ fn event(line: &Line) -> Markup {
         li.info[record.level == Level::INFO].warn[record.level == Level::WARN].error[record.level == Level::ERROR] id=(format!("event-{run}-{sequence}")) {
             details id=(format!("fields-{run}-{sequence}")) {
                 summary {
-                    time datetime=(timestamp) title=(timestamp) { (record.at.strftime("%T")) } " "
+                    time datetime=(timestamp) title=(timestamp) { (record.at.strftime("%F %T")) } " "
                     span.nodes { (line.nodes()) } " " (with_names(&line.sentence()))
                 }
                 code { (record.name()) }

@@ -11,14 +11,14 @@ use super::access::{Action, Transport, Visitor};
 use super::context::{Client, Context};
 use super::daemon::{ReloadScope, refresh, status_with_traffic};
 use super::http::{Reply, closing, flag, json, parameter, problem, with_header};
-use super::reader::Reader;
-use super::{events_api, monitoring_api, openapi, operator_api, page, waiting};
+use super::{events_api, history_api, monitoring_api, openapi, operator_api, page, waiting};
 
 const ADOPT: &str = "/api/v1/adopt";
 const CLIENTS: &str = "/api/v1/clients";
 const CONNECTIONS: &str = "/api/v1/connections";
 const BASELINE: &str = "/api/v1/baseline";
 const FORGET: &str = "/api/v1/forget";
+const HISTORY: &str = "/api/v1/history";
 const EVENTS: &str = "/api/v1/events";
 /// Lists the operator overrides in force, and sets one by `POST`.
 const ADMINISTRATION: &str = "/api/v1/administration";
@@ -30,10 +30,14 @@ const RIGHTS: &str = "/api/v1/rights";
 const USAGE: &str = "/api/v1/usage";
 
 /// All paths that the server answers. The request counts have a label for each.
-pub(super) const PATHS: [&str; 24] = [
+pub(super) const PATHS: [&str; 29] = [
     "/",
     page::STYLE,
     page::SCRIPT,
+    page::ACTIONS_SCRIPT,
+    page::DOM_SCRIPT,
+    page::PLOTS_SCRIPT,
+    page::REQUESTS_SCRIPT,
     page::ICON,
     page::CLIENTS,
     "/livez",
@@ -48,6 +52,7 @@ pub(super) const PATHS: [&str; 24] = [
     CONNECTIONS,
     EVENTS,
     FORGET,
+    HISTORY,
     ADMINISTRATION,
     REFUSAL,
     RELOAD,
@@ -142,15 +147,13 @@ async fn admit_and_answer(
         (_, ADOPT | FORGET | REFUSAL | RELOAD | UPGRADE) => method_not_allowed("POST"),
         (_, ADMINISTRATION) if !is_read => method_not_allowed("GET, HEAD, POST"),
         _ if !is_read => method_not_allowed("GET, HEAD"),
-        (_, CLIENTS | CONNECTIONS | page::CLIENTS) => {
-            list(path, &query, &visitor.reader(), context).await?
-        }
+        (_, CLIENTS | CONNECTIONS | page::CLIENTS) => list(path, &query, &visitor, context).await?,
         (_, BASELINE) => operator_api::baseline(daemon, visitor.reader().may_read(None)).await,
         (_, USAGE) => waiting::usage(&query, daemon).await?,
         (_, "/" | "/api/v1/status") if request.body().is_end_stream() => {
             status(path, &query, &visitor, context).await?
         }
-        (_, EVENTS) => read(path, &request, &visitor, client, context),
+        (_, EVENTS | HISTORY) => read(path, &request, &visitor, client, context),
         _ => {
             refresh(daemon).await;
             read(path, &request, &visitor, client, context)
@@ -183,8 +186,13 @@ async fn status(
     })
 }
 
-async fn list(path: &str, query: &str, reader: &Reader, context: &Context) -> Result<Reply, Reply> {
-    let daemon = &*context.daemon;
+async fn list(
+    path: &str,
+    query: &str,
+    visitor: &Visitor,
+    context: &Context,
+) -> Result<Reply, Reply> {
+    let (daemon, reader) = (&*context.daemon, visitor.reader());
     if path == CONNECTIONS {
         let all = operator_api::list(query, |filter| daemon.connections(filter)).await?;
         return Ok(json(&reader.connections(all)));
@@ -192,7 +200,12 @@ async fn list(path: &str, query: &str, reader: &Reader, context: &Context) -> Re
     let clients = reader.clients(operator_api::list(query, |filter| daemon.clients(filter)).await?);
     Ok(match path {
         CLIENTS => json(&clients),
-        _ => page::clients(clients, &reader.overrides(daemon.overrides())),
+        _ => page::clients(
+            clients,
+            &reader.overrides(daemon.overrides()),
+            query,
+            visitor,
+        ),
     })
 }
 
@@ -261,6 +274,7 @@ fn read(
         }
         EVENTS => events_api::list(query, &reader, context),
         ADMINISTRATION => json(&reader.overrides(context.daemon.overrides())),
+        HISTORY => history_api::history(query, &reader, context),
         OPENAPI => json(&openapi::document()),
         RIGHTS => json(&visitor.permissions()),
         _ => page::file(path).unwrap_or_else(not_found),

@@ -111,6 +111,9 @@ fn service_status(
         total_elsewhere,
         up: observed.is_healthy == Some(true),
         listen: port_ranges(service),
+        vips: (snapshot.node.config.vips_of(service.id))
+            .map(|vip| vip.name.clone())
+            .collect(),
         server_names: service.server_names.clone(),
         outage: None,
         silent: own.contains(&status::silent_service(&service.name)),

@@ -16,7 +16,7 @@ mod throttle;
 mod writers;
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -34,6 +34,7 @@ use self::publisher::StatusPublisher;
 use self::systemd::SystemdNotifier;
 use self::throttle::LogThrottle;
 use crate::admin::{EventLog, OverrideSetting, ReloadResult, network_text, target_text};
+use crate::exchange::ClusterHistory;
 use crate::status::{Incidents, Summary};
 use crate::telemetry::{Event, Metrics, Tracing, milliseconds};
 use chinthe_config::Node;
@@ -54,6 +55,8 @@ pub struct Reporter {
     pub metrics: Arc<Metrics>,
     /// The events of all nodes.
     pub events: Timeline,
+    /// The last 15 minutes of the services. The [`StatusObserver`] fills it.
+    pub history: Arc<Mutex<ClusterHistory>>,
     throttle: LogThrottle,
     /// The messages by channel and direction that the metrics don't have yet.
     peer_messages: Vec<((Channel, &'static str), u64)>,
@@ -119,6 +122,7 @@ pub struct SavedReporter {
     /// When the holder of each VIP last changed.
     holder_changed_at: Vec<(VipId, Timestamp)>,
     events: String,
+    history: ClusterHistory,
 }
 
 impl Reporter {
@@ -134,6 +138,7 @@ impl Reporter {
         Ok(Self {
             metrics: Arc::new(metrics),
             events,
+            history: Arc::default(),
             throttle: LogThrottle::default(),
             peer_messages: Vec::new(),
             incidents: Incidents::default(),
@@ -158,6 +163,7 @@ impl Reporter {
                 .map(|vip| (vip, self.failovers.state_since(vip)))
                 .collect(),
             events: self.events.log.lines().0,
+            history: (self.history.lock().unwrap_or_else(PoisonError::into_inner)).clone(),
         }
     }
 
@@ -171,6 +177,7 @@ impl Reporter {
     ) {
         self.started_at = saved.started_at;
         self.events.inherit_events(saved.events);
+        *self.history.lock().unwrap_or_else(PoisonError::into_inner) = saved.history;
         self.metrics.set_down(|id| {
             services
                 .backend(id)

@@ -9,24 +9,25 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use jiff::Timestamp;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::decision_log::DecisionLog;
 use super::publisher::{Published, SnapshotReceiver};
 use crate::exchange::connections::{self, OwnConnectionCounts};
-use crate::exchange::problem_values;
+use crate::exchange::{ClusterHistory, OwnSamples, problem_values};
 use crate::observe::{self, ProblemWatch};
 use crate::status::{
-    self, BackendName, Problem, ProblemKind, ProblemText, RecentTraffic, Snapshot, Status, Subject,
-    Summary, TrafficSums, TrafficWatch,
+    self, BackendName, Problem, ProblemKind, ProblemText, RecentTraffic, ServiceHistory, Snapshot,
+    Status, Subject, Summary, TrafficSums, TrafficWatch,
 };
 use crate::telemetry::Event;
 use chinthe_config::Config;
 use chinthe_core::{Observation, Time, Verdict};
 use chinthe_privileged::clock;
 use chinthe_proxy::{Counters, Proxy};
-use chinthe_wire::backend_id;
+use chinthe_wire::{backend_id, member_id};
 
 /// The shortest time between two searches for problems that no client has requested.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
@@ -39,6 +40,8 @@ pub struct StatusObserver {
     pub proxy: Weak<Proxy>,
     history: Mutex<ProblemHistory>,
     recent: Mutex<RecentTraffic>,
+    /// The control loop takes this lock only in an upgrade.
+    cluster_history: Arc<Mutex<ClusterHistory>>,
     /// A search has found other problems than the one before it.
     has_other_problems: Notify,
 }
@@ -61,13 +64,19 @@ struct ProblemHistory {
 const PROGRAMS_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
 
 impl StatusObserver {
-    /// An observer of the control loop's `snapshots`, and of the counters of its `proxy`.
-    pub fn new(snapshots: SnapshotReceiver, proxy: Weak<Proxy>) -> Self {
+    /// An observer of the control loop's `snapshots`, and of the counters of its `proxy`. It fills the
+    /// `cluster_history`.
+    pub fn new(
+        snapshots: SnapshotReceiver,
+        proxy: Weak<Proxy>,
+        cluster_history: Arc<Mutex<ClusterHistory>>,
+    ) -> Self {
         Self {
             snapshots,
             proxy,
             history: Mutex::default(),
             recent: Mutex::default(),
+            cluster_history,
             has_other_problems: Notify::new(),
         }
     }
@@ -96,6 +105,62 @@ impl StatusObserver {
             recent.record(counters, &proxy.take_reply_times(), clock::now());
         }
         recent
+    }
+
+    fn cluster_history(&self) -> MutexGuard<'_, ClusterHistory> {
+        (self.cluster_history.lock()).unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds the latest traffic of all nodes to the history, and that of this node to its `samples`.
+    fn update_cluster_history(
+        &self,
+        snapshot: &Snapshot,
+        counters: &Counters,
+        samples: &mut OwnSamples,
+    ) {
+        let mut recent = self.record_traffic(counters);
+        let now = clock::now();
+        let Some(length) = samples.due_length(now) else {
+            return;
+        };
+        let (services, cluster) = (&snapshot.node.config.services, &snapshot.core.cluster);
+        let own = recent.take_sample(services);
+        let directory = &snapshot.others.directory;
+        let others = connections::of_running_members(directory, cluster);
+        let open = services.iter().map(|service| {
+            let here = counters
+                .services
+                .get(&service.id)
+                .map_or(0, |one| one.active);
+            let elsewhere = others
+                .values()
+                .filter_map(|counts| counts.get(&service.id.0));
+            let all = elsewhere.fold(here, |sum, (open, _)| sum.saturating_add(*open));
+            (service.id, all)
+        });
+        let mut history = self.cluster_history();
+        history.traffic.advance(open, now);
+        for (id, traffic) in &own {
+            history.traffic.add(*id, traffic, length, now);
+        }
+        history.read_samples(directory, |name| cluster.is_running(member_id(name)), now);
+        samples.add(own, length, now);
+    }
+
+    /// The last 15 minutes of the service with this `name`, or of all services. They have no marks yet.
+    pub fn service_histories(&self, config: &Config, name: Option<&str>) -> Vec<ServiceHistory> {
+        let (history, now, wall) = (self.cluster_history(), clock::now(), Timestamp::now());
+        let services = config.services.iter();
+        let selected = services.filter(|service| name.is_none_or(|name| service.name == name));
+        let histories = selected.map(|service| ServiceHistory {
+            name: service.name.clone(),
+            vips: config
+                .vips_of(service.id)
+                .map(|vip| vip.name.clone())
+                .collect(),
+            ..history.traffic.of_service(service.id, now, wall)
+        });
+        histories.collect()
     }
 
     /// The whole status as of one snapshot.
@@ -157,7 +222,7 @@ impl StatusObserver {
 
     /// Runs until the control loop ends: searches each snapshot with news for problems, logs them, and
     /// sends a summary of the status to `summaries`. `publish` gets the gossip keys and values for
-    /// this node's problems and connection counts, whenever they change.
+    /// this node's problems, connection counts and traffic, whenever they change.
     pub async fn run_problem_reporting(
         &self,
         summaries: watch::Sender<Summary>,
@@ -167,6 +232,7 @@ impl StatusObserver {
         let mut logged = BTreeMap::new();
         let mut down = BackendAddresses::new();
         let mut connections = OwnConnectionCounts::default();
+        let mut samples = OwnSamples::default();
         let mut decisions = DecisionLog::default();
         let mut published = Vec::new();
         let mut searched_at: Option<Instant> = None;
@@ -184,7 +250,7 @@ impl StatusObserver {
                 let snapshot = &latest.snapshot;
                 former_configs.release_memory(&snapshot.node.config);
                 let counters = self.proxy_counters();
-                drop(self.record_traffic(&counters));
+                self.update_cluster_history(snapshot, &counters, &mut samples);
                 let own = self.update_own_problems(snapshot, &counters);
                 summaries.send_replace(observe::build_summary(
                     snapshot,
@@ -211,6 +277,7 @@ impl StatusObserver {
                         &snapshot.local_connections,
                         snapshot.now,
                     ))
+                    .chain(samples.gossip_values())
                     .collect();
                 if values != published {
                     published.clone_from(&values);

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::history::ServiceTraffic;
 use super::model::{LastMinute, MissingNode, Status};
+use chinthe_config::Service;
 use chinthe_core::{BackendId, Time};
 use chinthe_proxy::{ConnectFailure, Counters, ReplyTimes};
 use chinthe_wire::{backend_id, service_id};
@@ -69,6 +71,19 @@ impl TrafficSums {
             self.0.entry(*id).or_default().add(sum);
         }
     }
+
+    /// The traffic of a service, with the failures and times of its `backends`.
+    fn of_service(&self, service: u64, backends: impl Iterator<Item = u64>) -> Sum {
+        let mut total = self.0.get(&service).cloned().unwrap_or_default();
+        for sum in backends.filter_map(|id| self.0.get(&id)) {
+            let [_, _, failed, no_replies, resets, _, _] = sum.0;
+            total.add(&Sum(
+                [0, 0, failed, no_replies, resets, 0, 0],
+                sum.1.clone(),
+            ));
+        }
+        total
+    }
 }
 
 /// This node's last minute. Services and backends without traffic need no memory.
@@ -78,6 +93,8 @@ pub struct RecentTraffic {
     totals: BTreeMap<u64, Counts>,
     /// The traffic of each [`STEP`] with the time of its beginning, the oldest first. Each is sorted by id.
     steps: VecDeque<(Time, Vec<(u64, Sum)>)>,
+    /// The traffic since the last [`take_sample`](Self::take_sample).
+    unsampled: TrafficSums,
 }
 
 impl RecentTraffic {
@@ -133,8 +150,34 @@ impl RecentTraffic {
         self.totals = totals;
         (self.steps).retain(|(began, _)| now.since(*began) < MINUTE);
         if !new.0.is_empty() {
+            self.unsampled.add(&new);
             self.add_to_present_step(new, now);
         }
+    }
+
+    /// The id and the traffic of each of the `services` that has had any since the last call.
+    pub(crate) fn take_sample(&mut self, services: &[Service]) -> Vec<(u64, ServiceTraffic)> {
+        let sums = std::mem::take(&mut self.unsampled);
+        if sums.0.is_empty() {
+            return Vec::new();
+        }
+        let sample = services.iter().filter_map(|service| {
+            let backends = service.backends.iter().map(|backend| backend.id.0);
+            let Sum(counts, times) = sums.of_service(service.id.0, backends);
+            let [
+                new,
+                rejected,
+                failed,
+                no_replies,
+                resets,
+                bytes_in,
+                bytes_out,
+            ] = counts;
+            let failures = rejected + failed + no_replies + resets;
+            let traffic = ServiceTraffic([new, failures, bytes_in, bytes_out], times);
+            (traffic != ServiceTraffic::default()).then_some((service.id.0, traffic))
+        });
+        sample.collect()
     }
 
     fn add_to_present_step(&mut self, mut new: TrafficSums, now: Time) {
@@ -172,18 +215,13 @@ impl ClusterTraffic {
     pub fn add_to(&self, status: &mut Status) {
         status.last_minute_missing.clone_from(&self.missing);
         for service in &mut status.services {
-            let own = self.sums.0.get(&service_id(&service.name).0);
-            let mut of_service = own.cloned().unwrap_or_default();
+            let mut ids = Vec::new();
             for backend in &mut service.backends {
-                if let Some(sum) = self.sums.0.get(&backend_id(&service.name, &backend.name).0) {
-                    backend.last_minute = sum.for_status();
-                    let [_, _, failed, no_replies, resets, _, _] = sum.0;
-                    of_service.add(&Sum(
-                        [0, 0, failed, no_replies, resets, 0, 0],
-                        sum.1.clone(),
-                    ));
-                }
+                let id = backend_id(&service.name, &backend.name).0;
+                backend.last_minute = self.sums.0.get(&id).and_then(Sum::for_status);
+                ids.push(id);
             }
+            let of_service = (self.sums).of_service(service_id(&service.name).0, ids.into_iter());
             service.last_minute = of_service.for_status();
         }
     }

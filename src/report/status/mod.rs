@@ -30,6 +30,8 @@ mod causes;
 mod model;
 mod snapshot;
 
+mod history;
+
 mod last_minute;
 
 mod candidates;
@@ -55,6 +57,8 @@ pub use self::candidates::describe_faults;
 pub use self::causes::group_by_cause;
 pub use self::clients::{Client, ClientList, LastRefusal};
 pub use self::connections::{ClientFilter, Connection, ConnectionList};
+pub(crate) use self::history::{HISTORY_LENGTH, ServiceTraffic, TrafficHistory};
+pub use self::history::{Mark, ServiceHistory};
 pub use self::incidents::Incidents;
 pub use self::last_minute::{ClusterTraffic, RecentTraffic, TrafficSums};
 pub use self::model::*;

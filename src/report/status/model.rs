@@ -527,6 +527,9 @@ pub struct Service {
     /// replies, and how they end.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_relayed: bool,
+    /// The names of the VIPs at which the service listens.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vips: Vec<String>,
     /// How many connections the service may have open on a node, if it has a limit of its own.
     #[serde(skip_serializing_if = "is_default")]
     pub connections_limit: Option<u64>,

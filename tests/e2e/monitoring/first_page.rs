@@ -5,12 +5,10 @@
 use std::error::Error;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
 use std::time::Duration;
 use std::{env, fs};
 
 use chinthe_lab::{ClientPlan, Lab, Node, Sandbox, TARGET, holds_within};
-use serde_json::json;
 
 use super::page::{self, PAGE, PICTURES};
 use crate::support::browser::Browser;
@@ -77,9 +75,7 @@ fn the_readme_shows_the_status_after_a_power_loss(sandbox: Sandbox) -> Outcome {
         );
     }
     match env::var_os(PICTURES) {
-        Some(directory) if page::is_installed() => {
-            take_pictures(&cluster.lab, Path::new(&directory))
-        }
+        Some(_) if page::is_installed() => take_pictures(&cluster.lab),
         _ => Ok(()),
     }
 }
@@ -141,27 +137,13 @@ fn stable_words(status: &str) -> Vec<Vec<&str>> {
 }
 
 /// Takes the screenshots of the guide, while clients use the VIP.
-fn take_pictures(lab: &Lab, directory: &Path) -> Outcome {
+fn take_pictures(lab: &Lab) -> Outcome {
     let browser = Browser::start(&lab.logs().with_file_name("browser"))?;
     let _client = lab.client(ClientPlan::of(TARGET))?;
     let open_connections: Result<Vec<_>, _> = (0..12).map(|_| request(lab)).collect();
     let _open_connections = open_connections?;
     browser.open(PAGE)?;
     // The plots need some data.
-    browser.wait(Duration::from_secs(30))?;
-    for (device, width, height) in [("", 1180, 780), ("-phone", 390, 844)] {
-        let metrics = json!({
-            "width": width, "height": height, "deviceScaleFactor": 1, "mobile": !device.is_empty(),
-        });
-        browser.devtools("Emulation.setDeviceMetricsOverride", &metrics)?;
-        for scheme in ["light", "dark"] {
-            let features = json!([{ "name": "prefers-color-scheme", "value": scheme }]);
-            browser.devtools(
-                "Emulation.setEmulatedMedia",
-                &json!({ "features": features }),
-            )?;
-            browser.screenshot(&directory.join(format!("page-{scheme}{device}.png")))?;
-        }
-    }
-    Ok(())
+    browser.wait(Duration::from_secs(40))?;
+    page::take_pictures(&browser, "page")
 }

@@ -14,15 +14,15 @@ use std::thread;
 use chinthe_config::Token;
 use chinthe_lab::{Lab, Sandbox};
 use chinthe_report::admin::{
-    Daemon, EventLog, HostNames, Listed, Listeners, OverrideList, OverrideRequest, OverrideResult,
-    ReloadResult, RequestCounts, Sources, read_token, serve,
+    Daemon, EventLog, HostNames, Listed, Listeners, OverrideList, OverrideReply, OverrideRequest,
+    OverrideResult, ReloadResult, RequestCounts, Sources, read_token, serve,
 };
 use chinthe_report::status::{ClientFilter, ClientList, Status};
 use chinthe_report::telemetry::{MetricsFormat, Record};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-use crate::monitoring::page::{enter_token, is_installed};
+use crate::monitoring::page::{choose, enter_token, is_installed, take_pictures};
 use crate::support::browser::Browser;
 use crate::support::cluster;
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -58,9 +58,9 @@ fn with_100_members_it_updates_within_2_s(sandbox: Sandbox) -> Outcome {
 
     let durations = browser.run(
         "return (async () => {
-            const durations = [];
+            const durations = [], { refresh } = await import('/page.js');
             for (let update = 0; update < 9; update++) {
-                while (refreshing) await new Promise((done) => setTimeout(done, 5));
+                await refresh(); // waits for a running update
                 const start = performance.now();
                 await refresh();
                 document.body.getBoundingClientRect(); // includes the layout
@@ -89,10 +89,10 @@ fn with_100_members_it_updates_within_2_s(sandbox: Sandbox) -> Outcome {
     )?;
     // The actions work as in a small cluster.
     enter_token(&browser, TOKEN)?;
-    browser.click("button[data-name='vip9'][data-state='move']")?;
+    choose(&browser, "vip9", "move")?;
     assert_eq!(count("#confirm-node option")?, MEMBERS - 1);
     browser.click("#confirm-no")?;
-    browser.click("button[data-name='service19/web9'][data-state='drain']")?;
+    choose(&browser, "service19/web9", "drain")?;
     assert_eq!(
         browser.run("return document.querySelector('#confirm').open")?,
         true
@@ -124,6 +124,7 @@ fn folded_backends_arrive_when_they_are_unfolded_or_searched_for(sandbox: Sandbo
     browser.click("#more-service-service19 summary")?;
     browser.wait_for("no rows", &is_folded)?;
 
+    take_pictures(&browser, "large")?;
     browser.write("#filter", "Service7/web21")?;
     let found = format!("{}.map((row) => row.id).join()", rows("service7"));
     browser.wait_for("the row", &format!("{found} === 'backend-service7/web21'"))?;
@@ -241,7 +242,10 @@ impl Daemon for LargeCluster {
         _: OverrideRequest,
         _: chinthe_report::admin::Operator,
     ) -> oneshot::Receiver<OverrideResult> {
-        oneshot::channel().1
+        // The dialog asks for a verdict.
+        let (sender, receiver) = oneshot::channel();
+        let _ = sender.send(Ok(OverrideReply::default()));
+        receiver
     }
 
     fn reload(

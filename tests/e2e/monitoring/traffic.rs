@@ -1,4 +1,4 @@
-//! The last minute of all nodes in the status, and the verdict that a backend is silent.
+//! The last minute of all nodes in the status, their last 15 minutes, and the verdict that a backend is silent.
 
 use std::error::Error;
 use std::fs;
@@ -21,6 +21,7 @@ use crate::support::reload::file;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_standby_shows_which_backend_is_slow_and_which_one_resets),
+    test_fn!(the_history_keeps_the_traffic_of_a_dead_node_and_outlasts_an_upgrade),
     test_fn!(all_nodes_share_the_verdict_silent_and_an_upgrade_keeps_it).long(),
 ];
 
@@ -129,6 +130,57 @@ fn a_standby_shows_which_backend_is_slow_and_which_one_resets(sandbox: Sandbox) 
     cluster.wait_for("the loss of ha3", || say(ha2, "status").is_err())?;
     let text = say(ha2, "status app")?;
     assert!(text.contains("is without `ha3`: it is dead"), "{text}");
+    Ok(())
+}
+
+fn the_history_keeps_the_traffic_of_a_dead_node_and_outlasts_an_upgrade(
+    sandbox: Sandbox,
+) -> Outcome {
+    let cluster = start(sandbox, |name, mut stream| match name {
+        'c' => SockRef::from(&stream).set_linger(Some(Duration::ZERO)),
+        _ => stream.write_all(b"!"),
+    })?;
+    let history = |node: &Node| {
+        let json = node.get("/api/v1/history?service=app").unwrap_or_default();
+        serde_json::from_str::<Value>(&json).unwrap_or_default()["services"][0].clone()
+    };
+    let total = |node: &Node, field: &str| -> u64 {
+        let history = history(node);
+        history[field]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_u64)
+            .sum()
+    };
+    let (ha2, ha3) = (cluster.node("ha2")?, cluster.node("ha3")?);
+    assert_eq!(count_replies(&cluster, 12)?, 9);
+    cluster.await_all("the traffic of ha1", |node| {
+        total(node, "connections") == 12 && total(node, "bytes_out") == 9
+    })?;
+
+    // ha1 still publishes its samples, so the new daemon must not count them again.
+    say(ha3, "upgrade")?;
+    cluster.node("ha1")?.power_off()?;
+    cluster.wait_for("the failover", || {
+        cluster::holder(ha3).is_some_and(|holder| holder != "ha1")
+    })?;
+    assert_eq!(count_replies(&cluster, 8)?, 6);
+    for node in [ha2, ha3] {
+        cluster.wait_for("the traffic of both holders", || {
+            total(node, "connections") == 20 && total(node, "bytes_out") == 15
+        })?;
+        assert!(
+            total(node, "failures") >= 5 && total(node, "first_byte_p99_microseconds") > 0,
+            "{}",
+            history(node)
+        );
+        assert!(
+            history(node)["marks"]
+                .to_string()
+                .contains("`vi_1` has moved from `ha1`")
+        );
+    }
     Ok(())
 }
 

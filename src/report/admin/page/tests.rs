@@ -25,13 +25,25 @@ fn render_with(status: &Status, overrides: &OverrideList, events: &[Line]) -> St
 }
 
 fn render_query(query: &str, status: &Status, overrides: &OverrideList, events: &[Line]) -> String {
+    render_for(&|_| true, query, status, overrides, events)
+}
+
+fn render_for(
+    may: May<'_>,
+    query: &str,
+    status: &Status,
+    overrides: &OverrideList,
+    events: &[Line],
+) -> String {
     let now = status.vips[0].since + jiff::SignedDuration::from_mins(3);
     document(&Page {
         status,
-        selection: &Selection::new(query, &status.services),
+        selection: &Selection::new(query, status),
         overrides,
         has_token: true,
-        is_operator: false,
+        may,
+        may_force: false,
+        may_list_clients: false,
         events,
         last_event: 7,
         now,
@@ -45,7 +57,7 @@ fn the_page_and_its_title_name_the_holder_of_the_vip() {
     let page = render(&status);
     assert!(page.contains("<strong>ha1</strong> holds it"), "{page}");
     assert!(
-        page.contains("on ha1: active for <time datetime=\"2026-11-22T10:00:00Z\""),
+        page.contains("<dd>active for <time datetime=\"2026-11-22T10:00:00Z\""),
         "{page}"
     );
     assert!(
@@ -188,29 +200,135 @@ fn large_status(services: usize, backends: usize) -> Status {
 }
 
 #[test]
-fn the_page_of_10000_backends_has_less_than_200_kb() {
-    for (services, backends) in [(1, 10_000), (12, 833), (100, 100)] {
-        let page = render(&large_status(services, backends));
-        assert!(page.len() < 200_000, "{services}: {}", page.len());
+fn the_page_of_10000_backends_has_less_than_200_kb_also_with_traffic_and_if_all_are_down() {
+    let minute = crate::status::LastMinute {
+        connections: 12_345,
+        bytes_in: 1_234_567,
+        bytes_out: 123_456_789,
+        first_byte_median_microseconds: Some(1200),
+        first_byte_p99_microseconds: Some(120_000),
+        ..Default::default()
+    };
+    for (services, backends) in [(1, 10_000), (12, 833), (100, 100), (500, 20)] {
+        let mut status = large_status(services, backends);
+        for backend in status.services.iter_mut().flat_map(|one| &mut one.backends) {
+            backend.last_minute = Some(minute.clone().into());
+        }
+        let page = render(&status);
         assert!(page.contains(&format!("{backends} of {backends}</b> backends up")));
+        let mut problems = Vec::new();
+        for service in &mut status.services {
+            for backend in &mut service.backends {
+                backend.health = Verdict::Down;
+                problems.push(Problem::BackendRefuses {
+                    backend: crate::status::BackendName {
+                        service: service.name.clone(),
+                        backend: backend.name.clone(),
+                    },
+                    only_at: None,
+                    is_silent: false,
+                });
+            }
+        }
+        report(&mut status, problems);
+        let sizes = [page.len(), render(&status).len()];
+        eprintln!("{services} services: {sizes:?} bytes");
+        assert!(
+            sizes.iter().all(|size| *size < 200_000),
+            "{services}: {sizes:?}"
+        );
     }
+}
+
+/// `SERVICE/BACKEND` of each row.
+fn rows(query: &str, status: &Status) -> Vec<String> {
+    let page = render_query(query, status, &OverrideList::default(), &[]);
+    let ids = page.split(r#" id="backend-"#).skip(1);
+    ids.map(|rest| rest.split('"').next().unwrap().to_owned())
+        .collect()
+}
+
+#[test]
+fn sorting_brings_the_slowest_backend_out_of_the_folded_ones() {
+    let mut status = large_status(1, 50);
+    for (position, time) in [(7, 900), (40, 1_500_000)] {
+        let minute = crate::status::LastMinute {
+            first_byte_p99_microseconds: Some(time),
+            ..Default::default()
+        };
+        status.services[0].backends[position].last_minute = Some(minute.into());
+    }
+    assert_eq!(
+        rows("sort=p99", &status)[..3],
+        ["s0/Web40", "s0/Web7", "s0/Web0"]
+    );
+    assert_eq!(rows("sort=unknown", &status)[..2], ["s0/Web0", "s0/Web1"]);
+}
+
+#[test]
+fn the_busiest_client_comes_first_and_a_blocked_one_has_no_menu() {
+    let client = |(host, open): (u8, u64)| crate::status::Client {
+        service: "myweb".into(),
+        address: [192, 0, 2, host].into(),
+        server_names: [].into(),
+        open,
+        new: 0,
+        refused: 0,
+        last_refusal: None,
+        nodes: [].into(),
+    };
+    let list = ClientList {
+        clients: [(1, 3), (2, 0), (200, 120)].map(client).into(),
+        ..ClientList::default()
+    };
+    let block = OverrideEntry {
+        owner: None,
+        close_after: None,
+        target: OverrideTarget::Client {
+            network: "192.0.2.2/31".parse().unwrap(),
+            service: None,
+        },
+        setting: OverrideSetting::Blocked(true),
+        since: Timestamp::UNIX_EPOCH,
+        expires: None,
+        by: "ha1".into(),
+        author: Some("alice".into()),
+        reason: Some("a flood".into()),
+    };
+    let overrides = OverrideList {
+        entries: vec![block],
+    };
+    let page = clients::section(list, &overrides, "", &|_| true).into_string();
+    let places = [200, 1, 2].map(|host| {
+        page.find(&format!(r#"id="client-myweb-192.0.2.{host}""#))
+            .unwrap()
+    });
+    assert!(places.is_sorted(), "{page}");
+    assert!(page[places[2]..].contains(">blocked<") && !page[places[2]..].contains("<button"));
+    assert!(
+        page.contains(">alice<") && page.contains(">a flood<"),
+        "{page}"
+    );
 }
 
 #[test]
 fn a_folded_backend_has_a_row_only_if_it_needs_attention_or_is_asked_for() {
     let mut status = large_status(13, 50);
     status.services[3].backends[15].admin = AdminState::Drain;
-    let rows = |query: &str, status: &Status| {
-        let page = render_query(query, status, &OverrideList::default(), &[]);
-        let ids = page.split(r#" id="backend-"#).skip(1);
-        ids.map(|rest| rest.split('"').next().unwrap().to_owned())
-            .collect::<Vec<_>>()
-    };
     assert_eq!(rows("find=", &status), ["s3/Web15"]);
     assert_eq!(rows("show=s1&show=s2", &status).len(), 101);
     assert_eq!(rows("show=s4%2FWeb1", &status), ["s3/Web15", "s4/Web1"]);
     assert_eq!(rows("find=S12/wEb19", &status), ["s3/Web15", "s12/Web19"]);
     assert_eq!(rows("find=.1:8019", &status).len(), 14);
+    let many = large_status(200, 5);
+    let has_last = |query| {
+        render_query(query, &many, &OverrideList::default(), &[]).contains(r#"id="service-s199""#)
+    };
+    assert_eq!(
+        ["", "show=s199/", "show=*"].map(has_last),
+        [false, true, true]
+    );
+    assert!(rows("show=s199/", &many).is_empty());
     // 12 services have room for their first rows.
     status.services.pop();
     assert_eq!(rows("", &status).len(), 12 * 12 + 1);
@@ -218,26 +336,70 @@ fn a_folded_backend_has_a_row_only_if_it_needs_attention_or_is_asked_for() {
 }
 
 #[test]
-fn only_the_last_usable_backend_has_a_warning() {
+fn a_row_has_a_menu_only_if_the_reader_may_change_its_target() {
+    let mut status = large_status(2, 1);
+    status.services[1].backends[0].is_writer = Some(false);
+    let may: May<'_> = &|request| request.target.service() == Some("s1");
+    let page = render_for(may, "", &status, &OverrideList::default(), &[]);
+    assert_eq!(page.matches("data-actions").count(), 1, "{page}");
+    assert!(page.contains(r#"data-name="s1/Web0" data-actions="drain maint ready switch""#));
+}
+
+#[test]
+fn a_problem_links_to_its_row_and_drained_backends_are_counted() {
     let mut status = status();
-    let first = Backend {
-        usable: true,
-        ..status.services[0].backends[0].clone()
+    status.services[0].backends[0].admin = AdminState::Drain;
+    let backend = crate::status::BackendName {
+        service: "myweb".into(),
+        backend: "web1".into(),
     };
-    for (is_other_usable, expected) in [(true, 0), (false, 2)] {
-        let other = Backend {
-            name: "web2".into(),
-            usable: is_other_usable,
-            ..first.clone()
-        };
-        status.services[0].backends = vec![first.clone(), other];
-        let page = render(&status);
-        let (own, other) = page.split_once("backend-myweb/web2").unwrap();
-        assert_eq!(
-            [own, other].map(|row| row.matches("data-warning").count()),
-            [expected, 0]
-        );
-    }
+    report(
+        &mut status,
+        [Problem::BackendRefuses {
+            backend,
+            only_at: None,
+            is_silent: false,
+        }],
+    );
+    let page = render(&status);
+    assert!(
+        page.contains(r##"<a href="#backend-myweb/web1">"##),
+        "{page}"
+    );
+    assert!(page.contains(r#"id="backend-myweb/web1""#), "{page}");
+    assert!(page.contains("backends up, <b>1</b> drained"), "{page}");
+}
+
+#[test]
+fn the_picture_shows_a_recent_failover_and_gives_way_to_a_table_with_many_vips() {
+    let mut status = crate::status::tests::pair();
+    let moved = |timestamp: &str| {
+        let fields = [
+            ("timestamp", timestamp),
+            ("level", "INFO"),
+            ("node", "ha1"),
+            ("event", "vip.moved"),
+            ("vip", "vi_1"),
+            ("from", "ha2"),
+            ("to", "ha1"),
+        ];
+        let fields = Map::from_iter(fields.map(|(key, value)| (key.to_owned(), value.into())));
+        timeline::lines(Record::read(fields), &[])
+    };
+    let (recent, old) = (moved("2026-11-22T10:00:00Z"), moved("2026-11-22T09:00:00Z"));
+    let page = render_with(&status, &OverrideList::default(), &recent);
+    let (first, second) = page.split_once(r#"id="host-ha2""#).unwrap();
+    assert!(first.contains("moved from <strong>ha2</strong>"), "{page}");
+    assert!(
+        second.starts_with(r#"><p class="former">vi_1 has moved to ha1"#),
+        "{page}"
+    );
+    assert!(!render_with(&status, &OverrideList::default(), &old).contains("former"));
+
+    status.vips = vec![status.vips[0].clone(); 7];
+    let page = render(&status);
+    assert_eq!(page.matches(r#"<tr class="vip""#).count(), 7);
+    assert!(!page.contains("host-ha1"));
 }
 
 #[test]
@@ -393,13 +555,9 @@ fn an_event_is_a_sentence_and_has_its_fields_on_request() {
 }
 
 #[test]
-fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
+fn a_vip_can_be_moved_to_other_candidates_and_back() {
     let mut status = status();
-    let page = render(&status);
-    assert!(
-        page.contains("data-nodes=\"\" disabled title=\"no other node can hold it\""),
-        "{page}"
-    );
+    assert!(!render(&status).contains(r#"data-kind="vip""#));
     let candidate = |node: &str, eligible| Candidate {
         node: node.into(),
         effective_priority: 100,
@@ -413,7 +571,7 @@ fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
     ]);
     let page = render(&status);
     assert!(
-        page.contains("data-nodes=\"ha2 ha4\" aria-label=\"move vi_1\""),
+        page.contains(r#"data-actions="move" data-nodes="ha2 ha4 ha3""#),
         "{page}"
     );
     assert!(!page.contains("by an operator"), "{page}");
@@ -437,11 +595,11 @@ fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
     );
     assert!(
         page.contains(
-            "moved to <strong>ha2</strong> by an operator, until <time>2026-11-22T11:00:00Z"
+            "moved to <strong>ha2</strong> by an operator, until 2026-11-22 11:00:00 UTC"
         ),
         "{page}"
     );
-    assert!(page.contains("data-nodes=\"ha2 ha4\" data-moved"), "{page}");
+    assert!(page.contains(r#"data-actions="move home""#), "{page}");
 }
 
 #[test]

@@ -282,6 +282,7 @@ fn the_client_sends_its_token_and_reports_the_reason_of_a_refusal() {
     let drain = |node: &str| OverrideRequest {
         further_weights: Vec::new(),
         wait: false,
+        dry_run: false,
         owner: None,
         close_after: None,
         force: false,
