@@ -449,7 +449,7 @@ fn status_and_page_of_a_backup_show_the_connections_of_the_holder(sandbox: Sandb
                 .any(|row| row.starts_with(&["myweb", "80/tcp", &open.to_string()]))
             && ha2
                 .get("/")
-                .is_ok_and(|page| page.contains(&format!("all nodes: <b>{open}</b> open")))
+                .is_ok_and(|page| page.contains(&format!("<b>{open}</b> open connection")))
     };
     let connect = |_| {
         ha1.machine()

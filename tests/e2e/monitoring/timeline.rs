@@ -84,7 +84,7 @@ fn a_backup_shows_the_connections_of_the_holder(sandbox: Sandbox) -> Outcome {
         let total = (count(ha1) + count(ha2)).to_string();
         let status = ha2.command().arg("status").succeed().unwrap_or_default();
         let row = status.lines().find(|line| line.starts_with("  web1 "));
-        let cell = format!(r#"<td data-label="Total">{total}</td>"#);
+        let cell = format!(r#"<td data-label="New (1 min)">{total}</td>"#);
         row.and_then(|row| row.split_whitespace().nth(4)) == Some(&total)
             && ha2.get("/").is_ok_and(|page| page.contains(&cell))
     })?;
