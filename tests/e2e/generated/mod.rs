@@ -14,6 +14,7 @@ pub(crate) fn tests() -> Vec<Test> {
         age::GENERATOR,
         beside_haproxy::GENERATOR,
         beside_haproxy::frontends::GENERATOR,
+        beside_haproxy::pools::GENERATOR,
         status::GENERATOR,
         typing_errors::GENERATOR,
     ];

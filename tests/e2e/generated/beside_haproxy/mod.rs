@@ -11,6 +11,7 @@
 //! addresses are equal on both sides.
 //!
 //! [`frontends`] is a second generator, for the choice of a backend by address and server name.
+//! [`pools`] is a third one, for the choice of a server by templates, weights and `stick on dst`.
 
 mod backends;
 mod clients;
@@ -20,6 +21,7 @@ mod generator;
 mod haproxy_cfg;
 mod ledger;
 mod plan;
+pub(super) mod pools;
 mod properties;
 mod proxies;
 mod record;

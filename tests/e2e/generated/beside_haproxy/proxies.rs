@@ -41,6 +41,22 @@ pub(super) fn create_lab(mut sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
     Ok(builder.without_daemons().start()?)
 }
 
+/// Starts a dnsmasq with these further options, and waits for it.
+pub(super) fn start_name_server(lab: &Lab, machine: &Machine, options: &[String]) -> Outcome {
+    let mut command = machine.command("dnsmasq");
+    command.args([
+        "--no-daemon",
+        "--conf-file=/dev/null",
+        "--no-resolv",
+        "--no-hosts",
+    ]);
+    command.args(options);
+    run(&mut command, &machine.run_directory().join("dnsmasq.log"))?;
+    let connect = || TcpStream::connect("127.0.0.1:53");
+    let listens = || machine.namespace().within(connect).is_ok();
+    Ok(lab.wait_for("the name server", WAIT_TIMEOUT, listens)?)
+}
+
 pub(super) struct Proxies<'a> {
     lab: &'a Lab,
     sections: &'a [Plan],
@@ -64,7 +80,11 @@ impl<'a> Proxies<'a> {
                 machine.add_address(ipv6, 128)?;
             }
             if !matches!(plan.naming, Naming::Address(_)) {
-                proxies.start_name_server(machine)?;
+                let records = backends::hosts(plan).into_iter().flat_map(|host| {
+                    let record = |ip| format!("--host-record={},{ip}", backends::name(host));
+                    backends::addresses(host).map(record)
+                });
+                start_name_server(lab, machine, &records.collect::<Vec<_>>())?;
             }
         }
         Ok(proxies)
@@ -72,30 +92,6 @@ impl<'a> Proxies<'a> {
 
     fn machines(&self) -> [&'a Machine; 2] {
         [self.haproxy.machine(), self.chinthe.machine()]
-    }
-
-    fn start_name_server(&self, machine: &Machine) -> Outcome {
-        let mut command = machine.command("dnsmasq");
-        command.args([
-            "--no-daemon",
-            "--conf-file=/dev/null",
-            "--no-resolv",
-            "--no-hosts",
-        ]);
-        for host in backends::hosts(&self.sections[0]) {
-            let record = |ip| format!("--host-record={},{ip}", backends::name(host));
-            command.args(backends::addresses(host).map(record));
-        }
-        run(&mut command, &machine.run_directory().join("dnsmasq.log"))?;
-        let listens = || {
-            machine
-                .namespace()
-                .within(|| TcpStream::connect("127.0.0.1:53"))
-                .is_ok()
-        };
-        Ok(self
-            .lab
-            .wait_for("the name server", WAIT_TIMEOUT, listens)?)
     }
 
     /// Starts both proxies, and waits for their health checks. Returns haproxy's master process.
