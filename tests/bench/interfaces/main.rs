@@ -16,6 +16,7 @@ mod registration;
 mod shape;
 mod table;
 mod theirs;
+mod traffic;
 mod writer;
 
 use std::env;
@@ -97,27 +98,34 @@ fn main() -> Result<ExitCode> {
         runs: if options.smoke { 1 } else { options.runs },
         is_smoke: options.smoke,
     };
-    let mut results = Vec::new();
+    let (mut results, mut status) = (Vec::new(), ExitCode::SUCCESS);
     for shape in shapes(&options, &plan) {
         eprintln!("{shape}");
-        let run = |program: Option<PathBuf>| {
+        // A contender that fails has no figures with this shape, and the other rows are printed.
+        let mut run = |program: Option<PathBuf>| {
             let plan = plan.clone();
-            run_job(&Job {
+            let job = Job {
                 program,
                 shape,
                 plan,
+            };
+            run_job(&job).unwrap_or_else(|error| {
+                eprintln!("{error:#}");
+                status = ExitCode::FAILURE;
+                Figures::new()
             })
         };
-        let previous = previous.clone().map(|program| run(Some(program.into())));
         results.push(Results {
             shape,
-            ours: run(Some(program.clone().into()))?,
-            theirs: run(None)?,
-            previous: previous.transpose()?.unwrap_or_default(),
+            ours: run(Some(program.clone().into())),
+            theirs: run(None),
+            previous: (previous.clone())
+                .map(|program| run(Some(program.into())))
+                .unwrap_or_default(),
         });
     }
     print!("{}", table::render(&results));
-    Ok(ExitCode::SUCCESS)
+    Ok(status)
 }
 
 fn shapes(options: &Options, plan: &Plan) -> Vec<Shape> {

@@ -128,17 +128,38 @@ impl<'a> Meter<'a> {
         Ok(())
     }
 
+    /// Records the median time that a command takes on the clock, in ms.
+    pub(crate) fn time_on_clock(
+        &mut self,
+        row: &str,
+        prepare: impl Fn(usize) -> Result<Command>,
+    ) -> Result<()> {
+        if !self.plan.has(row) {
+            return Ok(());
+        }
+        let mut times = Vec::new();
+        for number in 0..self.plan.runs {
+            let command = prepare(number)?;
+            let began = Instant::now();
+            run(command)?;
+            times.push(began.elapsed().as_secs_f64() * 1000.0);
+            pause(AFTERMATH);
+        }
+        self.figures.insert(row.into(), median(times));
+        Ok(())
+    }
+
     /// Times the request for a path of the admin server.
     pub(crate) fn time_path(&mut self, path: &str, machine: &Machine) -> Result<()> {
         self.time(path, |_| Ok(curl(machine, path)))
     }
 
-    pub(crate) fn record_page_size(&mut self, machine: &Machine) -> Result<()> {
-        if self.plan.has(PAGE_SIZE) {
+    pub(crate) fn record_page_size(&mut self, row: &str, machine: &Machine) -> Result<()> {
+        if self.plan.has(row) {
             let page = curl(machine, "/").output()?.stdout;
             ensure!(!page.is_empty(), "the page is empty");
             let kilobytes = page.len() as f64 / 1e3;
-            self.figures.insert(PAGE_SIZE.into(), kilobytes);
+            self.figures.insert(row.into(), kilobytes);
         }
         Ok(())
     }

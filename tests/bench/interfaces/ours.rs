@@ -9,7 +9,7 @@ use anyhow::Result;
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
-use crate::meter::{COMPRESSED_METRICS, Figures, Meter, Plan, curl, prepare, run};
+use crate::meter::{COMPRESSED_METRICS, Figures, Meter, PAGE_SIZE, Plan, curl, prepare, run};
 use crate::shape::{HOLDER, Shape};
 
 const START_TIMEOUT: Duration = Duration::from_secs(180);
@@ -92,7 +92,7 @@ pub(crate) fn measure(
         curl.args(["--header", "Accept-Encoding: gzip"]);
         Ok(curl)
     })?;
-    meter.record_page_size(holder.machine())?;
+    meter.record_page_size(PAGE_SIZE, holder.machine())?;
     for (before, words) in COMMANDS {
         let name = words.split(' ').next().unwrap_or_default();
         // An earlier version can lack the command.
@@ -104,6 +104,21 @@ pub(crate) fn measure(
         }
     }
     prepare(with_file("move v0 --home"))?;
+    // An earlier version has neither owners nor the recent traffic.
+    let is_current = run(command("help add")).is_ok();
+    if is_current {
+        meter.time("drain beside another owner", |_| {
+            prepare(with_file("maint s0/b0 --owner other"))?;
+            prepare(with_file("drain s0/b0 --owner own --for 1h --force"))?;
+            Ok(with_file("drain s0/b0 --owner own"))
+        })?;
+        meter.time_on_clock("drain --wait (clock)", |_| {
+            prepare(with_file("ready s0/b0 --force"))?;
+            Ok(with_file("drain s0/b0 --wait"))
+        })?;
+        prepare(with_file("ready s0/b0 --force"))?;
+        crate::traffic::measure(&lab, holder, shape, &mut meter)?;
+    }
     meter.time("doctor", |_| {
         Ok(with_file(&format!("doctor --node {HOLDER}")))
     })?;
@@ -123,11 +138,9 @@ pub(crate) fn measure(
     })?;
     meter.record_memory()?;
     meter.time("upgrade", |_| Ok(with_file("upgrade")))?;
-    if shape.backends <= 1000 && run(command("help switch")).is_ok() {
+    // The further services need room beside the other backends.
+    if is_current && shape.backends <= 1000 {
         crate::writer::measure(&lab, holder, &shape.chinthe(1), &mut meter, plan)?;
-    }
-    // The group needs room beside the other backends, and an earlier version lacks the command.
-    if shape.backends <= 1000 && run(command("help add")).is_ok() {
         crate::registration::measure(&lab, holder, &shape.chinthe(1), &mut meter, plan)?;
     }
     Ok(meter.figures)

@@ -45,6 +45,11 @@ impl Shape {
         (0..services).map(move |service| (service, (service..self.backends).step_by(services)))
     }
 
+    /// The port of each service.
+    pub(crate) fn ports(self) -> impl Iterator<Item = u16> {
+        self.pools().map(|(service, _)| port(service) as u16)
+    }
+
     /// Checks would add more noise than a small command costs.
     const fn check_interval(self) -> &'static str {
         if self.is_at_rest { "2s" } else { "1h" }

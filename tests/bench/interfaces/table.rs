@@ -5,7 +5,10 @@ use crate::shape::Shape;
 
 /// The rows whose answer has all backends, or that read all of them. Any other row should cost the
 /// same with each number of backends.
-const GROWING: [&str; 14] = [
+const GROWING: [&str; 17] = [
+    "size of the page with traffic",
+    "status with traffic",
+    "status with traffic (clock)",
     "/",
     "/metrics",
     "/api/v1/status",
@@ -74,7 +77,7 @@ fn text(row: &str, figure: f64) -> String {
     match row {
         AT_REST => format!("{figure:.2} % of a core"),
         MEMORY => format!("{figure:.0} MB"),
-        PAGE_SIZE => format!("{figure:.0} kB"),
+        _ if row.starts_with(PAGE_SIZE) => format!("{figure:.0} kB"),
         _ => format!("{figure:.1} ms"),
     }
 }

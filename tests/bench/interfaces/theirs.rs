@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use chinthe_lab::{Lab, Machine, Sandbox};
 
-use crate::meter::{Figures, Meter, Plan, curl, prepare, run};
+use crate::meter::{Figures, Meter, PAGE_SIZE, Plan, curl, prepare, run};
 use crate::shape::{self, HAPROXY_SOCKET, HOLDER, Shape};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ pub(crate) fn measure(sandbox: Sandbox, shape: Shape, plan: &Plan) -> Result<Fig
     for path in ["/", "/livez", "/metrics"] {
         meter.time_path(path, machine)?;
     }
-    meter.record_page_size(machine)?;
+    meter.record_page_size(PAGE_SIZE, machine)?;
     for (row, before, order) in ORDERS {
         meter.time(row, |_| match before {
             Some(before) => {
