@@ -14,7 +14,7 @@ const main = find('main', HTMLElement);
 const search = find('#filter', HTMLInputElement);
 const filterText = () => search.value.trim().toLowerCase();
 /** The id of the row to which a link has led. */
-const linkedId = () => decodeURIComponent(location.hash.slice(1));
+const linkedId = () => location.hash.slice(1);
 /** The columns by which the node sorts the tables. */
 const sort = { backends: '', clients: '' };
 
