@@ -207,6 +207,7 @@ impl<E: Table> Endpoint<E> {
         self.responder.drop_expired(now);
         // A finished question can make another one due.
         loop {
+            // First, because `confirm` asks no node whose table this comparison finds equal.
             self.replicate(now);
             self.confirm(now);
             self.take_turns(now);

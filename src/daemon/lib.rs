@@ -8,7 +8,7 @@
 //!             ├── thread "gossip"        the state that members share
 //!             ├── thread "disk"          writes the overrides and the events to the state directory
 //!             ├── thread "systemd"       readiness, status line and watchdog, if systemd asks for them
-//!             └── thread "background"    admin server, signals, reading the configuration, resolving names
+//!             └── thread "background"    admin server, the endpoint of `chinthe_cluster`, signals, reloads
 //! ```
 //!
 //! The process opens its listeners with the privileges of its launcher, and then gives them up.
@@ -25,7 +25,7 @@
 //! | `wall_clock` | the wall clock in advertisements, and its steps |
 //! | `roster` | the scrape targets, and the checks of `forget` |
 //! | `adoption` | the migration from keepalived |
-//! | `link` | the task that runs the endpoint of `chinthe_cluster` |
+//! | `cluster_link` | the task that runs the endpoint of `chinthe_cluster` |
 //! | [`reload`] | the input and output of a reload, and the trial of a file for `apply` and `doctor` |
 //! | `storage` | the state directory |
 //! | `services` | the proxy's listeners, the forwarder, path checks, draining |
@@ -47,7 +47,7 @@ mod roster;
 
 mod adoption;
 
-mod link;
+mod cluster_link;
 
 pub mod reload;
 

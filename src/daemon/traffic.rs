@@ -7,7 +7,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::clients::other_nodes;
-use crate::link::ClusterLink;
+use crate::cluster_link::ClusterLink;
 use chinthe_cluster::{NoAnswer, Subject};
 use chinthe_core::MemberState;
 use chinthe_report::reporter::StatusObserver;

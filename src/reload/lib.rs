@@ -17,11 +17,15 @@
 //! The daemons never send a file. Each node reads its own *files*: the configuration file, and the
 //! secret and certificates that it names. Nodes compare only the *digest* of the configuration.
 //!
-//! `README.md` has what an operator can meet in rare cases.
+//! `README.md` follows one reload through the files, and says where a refusal is kept.
 
 mod trial;
 
 mod protocol;
 
-pub use self::protocol::*;
+pub use self::protocol::{
+    Answer, Answers, Ask, Candidate, Checked, Command, Conclusion, Depth, FileVerdict, Membership,
+    NEW_DAEMON_TIMEOUT, NoAnswer, Output, Question, Refusal, ReloadId, Reloader, Scope, Summary,
+    TrialError,
+};
 pub use self::trial::*;

@@ -14,8 +14,8 @@ use crate::world::random::Random;
 use chinthe_config::{Config, ErrorReport, SampledClient, Transport};
 use chinthe_core::Time;
 use chinthe_reload::{
-    Answer, Answers, Ask, Baseline, Candidate, Checked, Clients, ClusterView, Command, Conclusion,
-    Depth, ExpectedNode, FileVerdict, Forecast, KernelConnections, LastLosses, Measurements,
+    Answer, Answers, Ask, Baseline, Candidate, Checked, Clients, Command, Conclusion, Depth,
+    ExpectedNode, FileVerdict, Forecast, KernelConnections, LastLosses, Measurements, Membership,
     NoAnswer, Output, Ports, Question, ReloadId, Reloader, RoutingChange, RunningNodeFacts,
     RunningService, Scope, Summary, Trial, TrialError,
 };
@@ -286,7 +286,7 @@ impl World {
             };
             (name(other), expected)
         });
-        let view = ClusterView {
+        let view = Membership {
             node: name(node),
             digest: daemon.running.number.to_string(),
             cluster: "sim".into(),

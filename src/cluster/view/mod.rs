@@ -23,6 +23,15 @@ const RECORDS_PER_SLOT: usize = 24;
 
 /// What this node knows of the others. It turns their values and the endpoint's news into inputs for the
 /// core, and the core's state into values and a [`NodeState`].
+///
+/// A round of the control loop calls it in this order:
+///
+/// 1. [`set_directory`](Self::set_directory) and [`handle_news`](Self::handle_news), for what has arrived.
+/// 2. For a command that needs the turn, [`request_turn`](Self::request_turn). In a later round that
+///    [has the turn](Self::has_turn): [`record_command`](Self::record_command), then [`end_turn`](Self::end_turn).
+/// 3. [`poll`](Self::poll), and [`handle_output`](Self::handle_output) for each output of the core.
+/// 4. If it [has new overrides](Self::has_new_overrides), the proxy gets its pools. This comes before
+///    [`take_state`](Self::take_state), because the endpoint confirms all that it is given.
 #[derive(Debug, Clone)]
 pub struct ClusterView {
     id_of: fn(&str) -> MemberId,
@@ -33,9 +42,9 @@ pub struct ClusterView {
     /// The directory, the configuration or the roster has changed since the values were read.
     has_unread_values: bool,
     /// The directory or the core's overrides have changed since `state` was made.
-    has_other_directory: bool,
-    has_other_overrides: bool,
-    has_other_turn: bool,
+    has_new_directory: bool,
+    has_new_overrides: bool,
+    has_new_turn: bool,
     /// The core waits for the turn, to choose a writer.
     awaits_turn_for_writer: bool,
     /// How many turns this daemon has requested.
@@ -56,9 +65,9 @@ impl ClusterView {
             agreement: Agreement::default(),
             state: NodeState::default(),
             has_unread_values: false,
-            has_other_directory: true,
-            has_other_overrides: true,
-            has_other_turn: false,
+            has_new_directory: true,
+            has_new_overrides: true,
+            has_new_turn: false,
             awaits_turn_for_writer: false,
             turns: 0,
             started: wall_clock,
@@ -69,7 +78,7 @@ impl ClusterView {
     /// Takes the other nodes' latest values.
     pub fn set_directory(&mut self, directory: Directory) {
         self.directory = Arc::new(directory);
-        (self.has_unread_values, self.has_other_directory) = (true, true);
+        (self.has_unread_values, self.has_new_directory) = (true, true);
     }
 
     /// Takes the endpoint's news, and returns the inputs among them.
@@ -81,7 +90,7 @@ impl ClusterView {
     /// Follows an output of the core.
     pub fn handle_output(&mut self, output: &Output) {
         match output {
-            Output::OverridesChanged { .. } => self.has_other_overrides = true,
+            Output::OverridesChanged { .. } => self.has_new_overrides = true,
             // A node's values can arrive before its first advertisement adds it to the roster.
             Output::RosterChanged => self.has_unread_values = true,
             Output::MemberRemoved { member } => _ = self.health.backends.remove(member),
@@ -197,7 +206,7 @@ impl ClusterView {
 
     /// Records that an operator has set an override on this node, which the others have to confirm.
     pub fn record_command(&mut self, stamp: OverrideStamp) {
-        (self.state.command, self.has_other_overrides) = (Some(stamp), true);
+        (self.state.command, self.has_new_overrides) = (Some(stamp), true);
     }
 
     /// Requests the turn, unless this node waits for it already.
@@ -205,7 +214,7 @@ impl ClusterView {
         if self.state.turn.is_none() {
             self.turns += 1;
             let (number, node) = (self.turns, core.settings().me);
-            (self.state.turn, self.has_other_turn) = (Some(TurnRequest { number, node }), true);
+            (self.state.turn, self.has_new_turn) = (Some(TurnRequest { number, node }), true);
         }
     }
 
@@ -218,13 +227,13 @@ impl ClusterView {
     /// commands have to be [recorded](Self::record_command) before.
     pub fn end_turn(&mut self) {
         if !self.awaits_turn_for_writer {
-            self.has_other_turn |= self.state.turn.take().is_some();
+            self.has_new_turn |= self.state.turn.take().is_some();
         }
     }
 
     /// Whether the next state has other overrides, which the proxy has to apply before.
-    pub fn has_other_overrides(&self) -> bool {
-        self.has_other_overrides
+    pub fn has_new_overrides(&self) -> bool {
+        self.has_new_overrides
     }
 
     /// The state for the endpoint, if it has changed.
@@ -232,21 +241,21 @@ impl ClusterView {
         // A stopping node may still have clients, and commands that wait.
         let running =
             || (core.members().iter()).filter(move |(_, one)| one.may_have_connections(now));
-        let has_other_peers = std::mem::take(&mut self.has_other_directory)
+        let has_new_peers = std::mem::take(&mut self.has_new_directory)
             || running()
                 .map(|(id, _)| id)
                 .ne(self.state.peers.keys().copied());
-        if has_other_peers {
+        if has_new_peers {
             self.state.peers = running()
                 .map(|(id, member)| (id, self.peer(member)))
                 .collect();
         }
-        let has_other_overrides = std::mem::take(&mut self.has_other_overrides);
-        if has_other_overrides {
+        let has_new_overrides = std::mem::take(&mut self.has_new_overrides);
+        if has_new_overrides {
             self.state.overrides = Arc::new(core.overrides().clone());
         }
-        let has_other_turn = std::mem::take(&mut self.has_other_turn);
-        (has_other_peers || has_other_overrides || has_other_turn).then(|| self.state.clone())
+        let has_new_turn = std::mem::take(&mut self.has_new_turn);
+        (has_new_peers || has_new_overrides || has_new_turn).then(|| self.state.clone())
     }
 
     /// Updates [`passed_on_several`](Self::passed_on_several). Returns whether that has changed, and with

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
-use crate::link::LinkReport;
+use crate::cluster_link::LinkReport;
 use crate::reload::LoopRequest;
 use chinthe_config::ErrorReport;
 use chinthe_core::{BackendId, VipId};

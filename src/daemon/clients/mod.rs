@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use self::answers::{Answer, Question};
-use crate::link::ClusterLink;
+use crate::cluster_link::ClusterLink;
 use crate::setup::errors::find_name;
 use chinthe_cluster::{NoAnswer, Subject};
 use chinthe_config::{Config, Failure, IpNet, Service, is_admitted};

@@ -198,8 +198,7 @@ impl Driver {
         let name = &self.node.identity.name;
         // At the time of the last decision, the roster has each dead member as dead.
         let now = self.round.woke_at();
-        if (self.commands).is_any_finished(&self.core, &self.network.view, &self.storage, name, now)
-        {
+        if (self.commands).find_results(&self.core, &self.network.view, &self.storage, name, now) {
             // The client's next request for the status has to show what the nodes have confirmed.
             self.publish_snapshot();
             self.commands.send_replies();
@@ -230,10 +229,7 @@ impl Driver {
         // messages are read before the operators' requests.
         self.core.decide(self.round.woke_at());
         self.carry_out_core_outputs();
-        if self.services.has_outdated_pools {
-            self.services
-                .update_backend_pools(self.core.services(), &self.node);
-        }
+        self.services.flush_pools(self.core.services(), &self.node);
         self.log_state_changes();
         self.publish_snapshot();
     }

@@ -66,8 +66,9 @@ impl PendingCommands {
         self.waiting.is_empty() && self.set.is_empty()
     }
 
-    /// Finds the result of each command that needn't wait any longer. `node` is this node's name.
-    pub(super) fn is_any_finished(
+    /// Finds the result of each command that needn't wait any longer, and returns whether there is one.
+    /// `node` is this node's name.
+    pub(super) fn find_results(
         &mut self,
         core: &Core,
         view: &ClusterView,
@@ -75,37 +76,28 @@ impl PendingCommands {
         node: &str,
         now: Time,
     ) -> bool {
+        let names = |members: Vec<&Member>| members.iter().map(|one| one.name().into()).collect();
         for command in &mut self.set {
-            let waited = now.since(command.since);
             let unconfirmed = view.members_without(command.stamp, core, now);
             let (other_versions, awaited): (Vec<_>, Vec<_>) =
                 unconfirmed.partition(|member| view.has_other_version(member));
-            let names =
-                |members: Vec<&Member>| members.iter().map(|one| one.name().into()).collect();
-            let durability = storage.durability(command.revision);
-            let is_being_written = durability == Durability::Pending && waited < SLOW_WRITE;
-            if !awaited.is_empty() {
-                command.result = (waited >= CONFIRMATION_TIMEOUT)
-                    .then(|| Err(OverrideRefused::Unconfirmed(names(awaited))));
-            } else if let Some(late) = core.nodes_awaited_for_writer(command.stamp, now) {
-                let late = if late.is_empty() {
-                    vec![node.into()]
-                } else {
-                    names(late)
-                };
-                command.result = (waited >= CONFIRMATION_TIMEOUT)
-                    .then_some(Err(OverrideRefused::Unconfirmed(late)));
-            } else if is_being_written {
-                command.result = None;
-            } else if !other_versions.is_empty() {
-                command.result = Some(Err(OverrideRefused::OtherVersion(names(other_versions))));
-            } else {
+            let awaited = match core.nodes_awaited_for_writer(command.stamp, now) {
+                Some(late) if awaited.is_empty() && late.is_empty() => vec![node.into()],
+                Some(late) if awaited.is_empty() => names(late),
+                _ => names(awaited),
+            };
+            let progress = Progress {
+                waited: now.since(command.since),
+                awaited,
+                other_versions: names(other_versions),
+                durability: storage.durability(command.revision),
+            };
+            command.result = progress.result(node).map(|result| {
+                let of_disk = result?;
                 let mut reply = std::mem::take(&mut command.reply);
-                let warnings = (disk_warning(durability, node, waited).into_iter())
-                    .chain(unreachable_warning(core));
-                reply.warnings.extend(warnings);
-                command.result = Some(Ok(reply));
-            }
+                (reply.warnings).extend(of_disk.into_iter().chain(unreachable_warning(core)));
+                Ok(reply)
+            });
         }
         self.set.iter().any(|command| command.result.is_some())
     }
@@ -114,6 +106,32 @@ impl PendingCommands {
         for command in self.set.extract_if(.., |command| command.result.is_some()) {
             // The send fails only if the admin client has disconnected.
             let _ = command.result.map(|result| command.answer.send(result));
+        }
+    }
+}
+
+/// How far a command has spread.
+struct Progress {
+    waited: Duration,
+    /// The nodes that don't apply it yet, or still use the former writer.
+    awaited: Vec<String>,
+    /// The nodes that can't get it.
+    other_versions: Vec<String>,
+    durability: Durability,
+}
+
+impl Progress {
+    /// `None` while the command has to wait. A success can have a warning about the disk of `node`.
+    fn result(self, node: &str) -> Option<Result<Option<Failure>, OverrideRefused>> {
+        if !self.awaited.is_empty() {
+            let is_late = self.waited >= CONFIRMATION_TIMEOUT;
+            is_late.then_some(Err(OverrideRefused::Unconfirmed(self.awaited)))
+        } else if self.durability == Durability::Pending && self.waited < SLOW_WRITE {
+            None
+        } else if !self.other_versions.is_empty() {
+            Some(Err(OverrideRefused::OtherVersion(self.other_versions)))
+        } else {
+            Some(Ok(disk_warning(self.durability, node, self.waited)))
         }
     }
 }
@@ -149,4 +167,40 @@ fn unreachable_warning(core: &Core) -> Option<Failure> {
             "an unreachable node gets it when it returns; if that node still runs, it uses the earlier settings until then",
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_waits_for_the_nodes_and_then_for_the_disk() {
+        let (start, failed) = (Duration::ZERO, || Durability::Failed("full".into()));
+        for (waited, awaited, other_versions, durability, expected) in [
+            (start, 0, 0, Durability::Stored, "done"),
+            (start, 1, 0, Durability::Stored, "waits"),
+            (start, 0, 0, Durability::Pending, "waits"),
+            (start, 0, 1, Durability::Pending, "waits"),
+            (start, 0, 1, Durability::Stored, "other version"),
+            (start, 0, 0, failed(), "warns"),
+            (SLOW_WRITE, 0, 0, Durability::Pending, "warns"),
+            (CONFIRMATION_TIMEOUT, 1, 1, failed(), "unconfirmed"),
+        ] {
+            let progress = Progress {
+                waited,
+                awaited: vec!["ha2".into(); awaited],
+                other_versions: vec!["ha3".into(); other_versions],
+                durability,
+            };
+            let found = match progress.result("ha1") {
+                None => "waits",
+                Some(Ok(None)) => "done",
+                Some(Ok(Some(_))) => "warns",
+                Some(Err(OverrideRefused::OtherVersion(_))) => "other version",
+                Some(Err(OverrideRefused::Unconfirmed(_))) => "unconfirmed",
+                Some(Err(_)) => "refused",
+            };
+            assert_eq!(found, expected, "{waited:?} {awaited} {other_versions}");
+        }
+    }
 }

@@ -166,8 +166,8 @@ impl Driver {
                 RoundStep::Guard(action) => self.carry_out_supervisor_action(action),
                 RoundStep::Report => {
                     self.do_work_that_can_wait();
-                    if let Some((new, reason)) = upgrade::continue_upgrade(&mut self) {
-                        let replaced = upgrade::retire_old_daemon(self, new, reason);
+                    if let Some(successor) = upgrade::continue_upgrade(&mut self) {
+                        let replaced = upgrade::retire_old_daemon(self, successor);
                         return DriverExit::Replaced(Box::new(replaced));
                     }
                 }
@@ -627,8 +627,8 @@ impl Driver {
         } = self;
         network.publish_if_due(core, node, &self.guard.keyring, now);
         // After this node has confirmed a drain, no client may reach that backend here.
-        if network.view.has_other_overrides() && self.services.has_outdated_pools {
-            self.services.update_backend_pools(core.services(), node);
+        if network.view.has_new_overrides() {
+            self.services.flush_pools(core.services(), node);
         }
         if !self.services.does_old_daemon_admit_clients() {
             network.update_link(core, now);

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::own_address::{OwnAddress, addresses_of_seed};
 use crate::background::{SeedName, seed_host_names};
-use crate::link::{LinkControl, LinkReport};
+use crate::cluster_link::{LinkControl, LinkReport};
 use crate::roster::own_admin_address;
 use crate::services::forwarding::KernelForwarding;
 use crate::setup::Node;

@@ -96,11 +96,11 @@ pub(super) fn carry_out(driver: &mut Driver, output: Output) {
 
         // The backends.
         Output::PoolsChanged => {
-            services.has_outdated_pools = true;
+            services.mark_pools_outdated();
             network.mark_gossip_values_outdated();
         }
-        Output::BackendSharesChanged => services.has_outdated_shares = true,
-        Output::CountBackendLoads => services.owes_loads = true,
+        Output::BackendSharesChanged => services.mark_shares_outdated(),
+        Output::CountBackendLoads => services.request_loads(),
         Output::BackendChanged { backend, change } => {
             report.report_backend_health_change(backend, change, core.services());
         }

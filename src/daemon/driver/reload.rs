@@ -12,11 +12,11 @@ use crate::reload::{
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, OpenedListeners};
 use crate::setup::validation::{ValidatedConfig, running_node_facts};
-use crate::upgrade::{NewDaemonReason, Requester};
+use crate::upgrade::{NewDaemonReason, Replacement, Requester};
 use chinthe_config::{self as config, ErrorReport, Failure, Secret, core_settings};
 use chinthe_core::{Input, NodeInput};
 use chinthe_privileged::clock;
-use chinthe_reload::{Baseline, FileVerdict, LastLosses, RunningVoters};
+use chinthe_reload::{Baseline, LastLosses, RunningVoters};
 use chinthe_report::admin::{ReloadResult, Reloaded};
 
 impl Driver {
@@ -128,7 +128,7 @@ impl Driver {
         requester: Requester,
     ) {
         // A reload by SIGHUP has no client that could get a refusal and try again.
-        if requester.answer.is_none() && self.postpone_reload_if_upgrading() {
+        if !requester.has_client() && self.postpone_reload_if_upgrading() {
             return;
         }
         let outcome = match checked
@@ -148,13 +148,11 @@ impl Driver {
                     Input::Node(NodeInput::BecomesWitness(is_witness)),
                     clock::now(),
                 );
+                let digest = valid.node.digest;
+                let config = Replacement::Config { digest, changed };
                 return upgrade::start_new_daemon(
                     self,
-                    NewDaemonReason::Replace {
-                        changed: Some(changed),
-                        file: FileVerdict::Accepted,
-                        requester,
-                    },
+                    NewDaemonReason::Replace(config, requester),
                 );
             }
             Ok(PreparedReload {

@@ -10,7 +10,7 @@ use chinthe_core::{
     Roster, Shortage, SuccessionOrder, Time, Verdict,
 };
 use chinthe_reload::{
-    Baseline, Clients, ClusterView, ExpectedNode, LastLosses, Ports, RunningBackend,
+    Baseline, Clients, ExpectedNode, LastLosses, Membership, Ports, RunningBackend,
     RunningNodeFacts, RunningService, RunningVip, RunningVoters,
 };
 use chinthe_report::status::{Peer, peer_from_config_entry};
@@ -156,8 +156,8 @@ pub(crate) fn observe_baseline(
     }
 }
 
-pub(crate) fn cluster_view(roster: &Roster, node: &Node) -> ClusterView {
-    ClusterView {
+pub(crate) fn cluster_view(roster: &Roster, node: &Node) -> Membership {
+    Membership {
         node: node.identity.name.clone(),
         digest: node.digest.clone(),
         cluster: node.config.cluster.name.clone(),

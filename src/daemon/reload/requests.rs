@@ -9,7 +9,7 @@ use super::baseline::RawClients;
 use super::preparation::{PreparedReload, RunningNodeReply};
 use crate::upgrade::{NewDaemonReason, Requester};
 use chinthe_config::{ErrorReport, Failure, Secret};
-use chinthe_reload::{Baseline, ClusterView};
+use chinthe_reload::{Baseline, Membership};
 use chinthe_report::admin::ReloadScope;
 
 /// How many requests can wait for the task. Further ones are refused.
@@ -53,7 +53,7 @@ pub(crate) enum LoopRequest {
     },
     /// Asks for what this node has and serves, also while its configuration can't change.
     Baseline(oneshot::Sender<(Baseline, RawClients)>),
-    View(oneshot::Sender<ClusterView>),
+    View(oneshot::Sender<Membership>),
     /// Also accept messages that are encrypted with these secrets.
     AcceptSecrets(Vec<Secret>),
     /// The first error in the files on disk, for the status. `None` if they are valid again.

@@ -11,8 +11,8 @@ use super::trial::read_kernel_connections;
 use super::worker::{
     Job, Reply, StartedWith, TrialResult, TriedFiles, Worker, requester_with_warnings,
 };
-use crate::link::{ClusterLink, Question};
-use crate::upgrade::{NewDaemonReason, Requester};
+use crate::cluster_link::{ClusterLink, Question};
+use crate::upgrade::{NewDaemonReason, Replacement, Requester};
 use chinthe_cluster::Subject;
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_privileged::clock;
@@ -313,11 +313,8 @@ impl Host {
             log_warnings(&warnings);
         }
         let reply = reply_to(requester.answer, |result| result);
-        let reason = NewDaemonReason::Replace {
-            changed: None,
-            file,
-            requester: requester_with_warnings(requester.by, reply, warnings),
-        };
+        let requester = requester_with_warnings(requester.by, reply, warnings);
+        let reason = NewDaemonReason::Replace(Replacement::Binary(file), requester);
         self.worker
             .control_loop
             .send(LoopRequest::StartNewDaemon(reason));

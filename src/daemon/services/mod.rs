@@ -79,13 +79,13 @@ pub(crate) struct Services {
     overlap_until: Option<Time>,
     /// Whether the pools (each service's usable backends) may have changed since they were last
     /// passed to the proxy and the forwarder.
-    pub(crate) has_outdated_pools: bool,
+    has_outdated_pools: bool,
     may_update_pools_at: Time,
     /// Whether the proxy lacks this node's current shares of the backends' `max_connections`.
-    pub(crate) has_outdated_shares: bool,
+    has_outdated_shares: bool,
     /// Whether the core has asked for the number of clients at each backend, and still waits for
     /// the reply, [`Input::BackendLoads`].
-    pub(crate) owes_loads: bool,
+    owes_loads: bool,
 }
 
 /// An unfinished count of the open connections to one VIP.
@@ -294,6 +294,28 @@ impl Services {
         self.may_update_pools_at = started_at + pause;
     }
 
+    /// Notes that the core has other pools. The proxy gets them soon, or with [`flush_pools`](Self::flush_pools).
+    pub(crate) const fn mark_pools_outdated(&mut self) {
+        self.has_outdated_pools = true;
+    }
+
+    /// Passes outdated pools to the proxy now. Whatever tells others that a change applies comes after this.
+    pub(crate) fn flush_pools(&mut self, backends: &core::Services, node: &Node) {
+        if self.has_outdated_pools {
+            self.update_backend_pools(backends, node);
+        }
+    }
+
+    /// Notes that the core has other shares of the backends' limits.
+    pub(crate) const fn mark_shares_outdated(&mut self) {
+        self.has_outdated_shares = true;
+    }
+
+    /// Lets [`exchange_shares_and_loads`](Self::exchange_shares_and_loads) return the loads.
+    pub(crate) const fn request_loads(&mut self) {
+        self.owes_loads = true;
+    }
+
     /// When the pools (each service's usable backends) have to be passed to the proxy next. `None`
     /// if they are up to date.
     fn next_pool_update_at(&self) -> Option<Time> {
@@ -322,8 +344,8 @@ impl Services {
         if self.incoming.is_some() {
             return Vec::new();
         }
-        if self.has_outdated_pools && self.writers.is_pending() {
-            self.update_backend_pools(backends, node);
+        if self.writers.is_pending() {
+            self.flush_pools(backends, node);
         }
         self.writers.poll(&self.proxy, backends)
     }

@@ -1,55 +1,42 @@
 //! The life of the daemon's process: it opens what the node needs, gives up its privileges, starts
 //! the threads, and ends them.
+//!
+//! | step | file |
+//! |---|---|
+//! | choose and validate the files, open the sockets, start the guard | `prepare.rs` |
+//! | create the thread of the control loop, which needs the privileges for its priority | `driver_thread.rs` |
+//! | without privileges, start the other threads and connect them | `parts.rs` |
 
+mod driver_thread;
 mod panics;
+mod parts;
 mod prepare;
 
 use std::path::PathBuf;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
-use tokio::sync::watch;
-
-use self::prepare::{PreparedStart, drop_privileges_error, open_sockets_and_start_guard};
-use crate::adoption::KeepalivedAdoption;
-use crate::background::admin_daemon::AdminDaemon;
-use crate::background::inbox::{DriverNotification, driver_inbox_channel};
-use crate::background::{BackgroundTaskInputs, BackgroundThread};
-use crate::clients::ClusterClients;
-use crate::driver::confirmations::PendingCommands;
-use crate::driver::health::HealthThread;
-use crate::driver::network::ClusterNetwork;
-use crate::driver::silence::SilentBackends;
+use self::driver_thread::DriverThread;
+use self::parts::start_parts;
+use self::prepare::{drop_privileges_error, open_sockets_and_start_guard};
+use crate::background::BackgroundThread;
+use crate::driver::DriverExit;
 use crate::driver::upgrade::Inheritance;
-use crate::driver::{Driver, DriverExit};
-use crate::link;
-use crate::reload::{ControlLoop, ReloadTask, StartedWith, reload_request_channel};
-use crate::services::forwarding::KernelForwarding;
-use crate::services::listeners::ProxyListeners;
-use crate::services::{Services, connection_log};
+use crate::reload::StartedWith;
 use crate::setup::Node;
 use crate::setup::errors::{RunError, out_of_resources_at_start_error};
 use crate::setup::kernel::log_missing_features;
 use crate::setup::validation::{check_congestion_control, find_user};
-use crate::storage::{LastWrite, StateDirectory, Storage, StoredState};
-use crate::traffic::TrafficExchange;
+use crate::storage::{LastWrite, StateDirectory, StoredState};
 use crate::upgrade::{
-    self, IncomingConnections, InheritedFromOldDaemon, UpgradeLink, UpgradeMessage,
+    self, IncomingConnections, InheritedFromOldDaemon, Predecessor, UpgradeLink, UpgradeMessage,
 };
-use crate::wall_clock::ClockStepWatch;
-use chinthe_config::identity::{Host as _, ThisHost};
-use chinthe_config::{self as config, Failure};
-use chinthe_core::round::ControlLoopRound;
-use chinthe_health::HealthChecks;
-use chinthe_peers::gossip::{self, Gossip};
+use chinthe_config::Failure;
 use chinthe_privileged::clock;
+use chinthe_privileged::launcher::privileges::User;
 use chinthe_privileged::launcher::{self, Launcher};
-use chinthe_proxy::{Plan, Proxy, count_workers};
-use chinthe_report::admin;
-use chinthe_report::exchange::wall_clock_unix_ms;
-use chinthe_report::reporter::{DecisionLog, Reporter, StatusObserver};
-use chinthe_report::telemetry::{self, Event, Metrics, log};
+use chinthe_proxy::Proxy;
+use chinthe_report::telemetry::{self, Event, log};
 
 /// How long a stopping node waits for its open client connections to end, after it has handed over
 /// its VIPs.
@@ -135,46 +122,13 @@ fn run_daemon(
     if old_daemon.is_none() && !has_crashed && !valid.interfaces.is_empty() {
         log_missing_features(config);
     }
-    let directory =
-        StateDirectory::from_environment(&valid.node.identity.name, &config.cluster.name);
-    // The trial of a file with another `user` must not take the directory from the running daemon.
-    let is_trial = (inherited.predecessor.as_ref()).is_some_and(|old| old.is_trial);
-    if !is_trial && let Err(error) = directory.provide(user.ids()) {
-        // The status has a note if the node can't write there.
-        tracing::debug!(%error, "can't provide the state directory");
-    }
-    // A new daemon gets the overrides and the events from the old one.
-    let stored = if old_daemon.is_none() {
-        user.run_unprivileged(|| StoredState::read(&directory))
-            .map_err(|error| drop_privileges_error(&error))?
-    } else {
-        StoredState::default()
-    };
+    let state = open_state_directory(&valid.node, &user, inherited.predecessor.as_ref())?;
     let mut prepared =
         open_sockets_and_start_guard(valid, &launcher, &user, &mut inherited, has_crashed)?;
     if let Err(error) = clock::lock_memory() {
         tracing::debug!(%error, "can't lock the memory");
     }
-    let (start_driver, driver) = mpsc::channel::<(Driver, _)>();
-    let driver_user = user.clone();
-    let thread = std::thread::Builder::new()
-        .name("driver".into())
-        .spawn(move || {
-            if let Err(error) = clock::set_realtime_priority(clock::DRIVER_PRIORITY) {
-                tracing::debug!(%error, "can't set a real-time priority");
-            }
-            driver_user
-                .drop_privileges()
-                .map_err(|error| drop_privileges_error(&error))?;
-            // No driver arrives if the rest of the start has failed. `run_daemon` then returns that
-            // error.
-            Ok(driver
-                .recv()
-                .map_or(DriverExit::Unused, |(driver, inheritance)| {
-                    driver.run_control_loop(inheritance)
-                }))
-        });
-    let thread = thread.map_err(|error| out_of_resources_at_start_error(&error))?;
+    let driver_thread = DriverThread::spawn(user.clone())?;
     launcher::drop_privileges(&user).map_err(|error| drop_privileges_error(&error))?;
     let name = prepared.node.identity.name.clone();
     let tracing = prepared.tracing.clone();
@@ -182,36 +136,16 @@ fn run_daemon(
         log.export_spans(tracing);
     }
     if old_daemon.is_none() {
-        let Node {
-            config,
-            identity,
-            digest,
-        } = &prepared.node;
-        let cluster = &config.cluster.name;
-        let address = &identity.address.to_string();
-        Event::NodeStarted {
-            node: &name,
-            version: telemetry::VERSION,
-            cluster,
-            address,
-            config: digest,
-        }
-        .emit();
+        log_start(&prepared.node);
     }
     // During an upgrade, hold the listeners back: the proxy workers get them only when this daemon
     // takes over.
     let listeners = old_daemon
         .is_some()
         .then(|| std::mem::take(&mut prepared.opened));
-    let (driver, background, last_write) = start_parts(
-        prepared,
-        options,
-        (&log, events),
-        (directory, stored),
-        launcher,
-        started,
-    )
-    .map_err(|error| out_of_resources_at_start_error(&error))?;
+    let (driver, background, last_write) =
+        start_parts(prepared, options, (&log, events), state, launcher, started)
+            .map_err(|error| out_of_resources_at_start_error(&error))?;
     clock::release_free_memory();
     let proxy = Arc::clone(&driver.services.proxy);
     if old_daemon.is_none() {
@@ -230,32 +164,9 @@ fn run_daemon(
                 .map(|old| old.file)
                 .unwrap_or_default(),
         });
-    // The send fails only if the driver's thread could not drop its privileges. It has then ended,
-    // and `join` returns that error.
-    let _ = start_driver.send((driver, inheritance));
-    let end = thread.join().unwrap_or_else(|_| std::process::abort());
-    let end = end.unwrap_or_else(|error| DriverExit::Stopped(Some(error), None));
-
+    let end = driver_thread.run(driver, inheritance);
     let has_stopped = matches!(end, DriverExit::Stopped(..));
-    // A new daemon writes only when this one has ceased to.
-    let last_write = if has_stopped {
-        Some(last_write)
-    } else {
-        last_write.finish();
-        None
-    };
-    let outcome = match end {
-        DriverExit::Stopped(error, incoming) => {
-            drain_connections(&proxy, incoming);
-            error.map_or(Ok(()), Err)
-        }
-        DriverExit::Replaced(replaced) => replaced.move_connections(&proxy),
-        DriverExit::Unused => Ok(()),
-    };
-    drop(background);
-    if let Some(last_write) = last_write {
-        last_write.finish();
-    }
+    let outcome = wind_down(end, &proxy, background, last_write);
     drop(proxy);
     if let Some(tracing) = tracing {
         tracing.finish();
@@ -267,6 +178,66 @@ fn run_daemon(
     Ok(outcome?)
 }
 
+/// Provides the state directory, and reads it. A new daemon gets the overrides and the events from its
+/// `predecessor` instead.
+fn open_state_directory(
+    node: &Node,
+    user: &User,
+    predecessor: Option<&Predecessor>,
+) -> Result<(StateDirectory, StoredState), Failure> {
+    let directory =
+        StateDirectory::from_environment(&node.identity.name, &node.config.cluster.name);
+    // The trial of a file with another `user` must not take the directory from the running daemon.
+    let is_trial = predecessor.is_some_and(|old| old.is_trial);
+    if !is_trial && let Err(error) = directory.provide(user.ids()) {
+        // The status has a note if the node can't write there.
+        tracing::debug!(%error, "can't provide the state directory");
+    }
+    let stored = match predecessor {
+        Some(_) => StoredState::default(),
+        None => (user.run_unprivileged(|| StoredState::read(&directory)))
+            .map_err(|error| drop_privileges_error(&error))?,
+    };
+    Ok((directory, stored))
+}
+
+fn log_start(node: &Node) {
+    Event::NodeStarted {
+        node: &node.identity.name,
+        version: telemetry::VERSION,
+        cluster: &node.config.cluster.name,
+        address: &node.identity.address.to_string(),
+        config: &node.digest,
+    }
+    .emit();
+}
+
+/// Ends the connections, or moves them to a new daemon, and ends the other threads.
+fn wind_down(
+    end: DriverExit,
+    proxy: &Proxy,
+    background: BackgroundThread,
+    last_write: LastWrite,
+) -> Result<(), Failure> {
+    match end {
+        DriverExit::Stopped(error, incoming) => {
+            drain_connections(proxy, incoming);
+            drop(background);
+            last_write.finish();
+            error.map_or(Ok(()), Err)
+        }
+        DriverExit::Replaced(replaced) => {
+            // The new daemon writes only when this one has ceased to.
+            last_write.finish();
+            replaced.move_connections(proxy)
+        }
+        DriverExit::Unused => {
+            last_write.finish();
+            Ok(())
+        }
+    }
+}
+
 /// Closes the listeners, and waits up to `DRAIN_TIMEOUT` for the open connections to finish.
 fn drain_connections(proxy: &Proxy, mut incoming: Option<IncomingConnections>) {
     proxy.close_listeners();
@@ -275,179 +246,4 @@ fn drain_connections(proxy: &Proxy, mut incoming: Option<IncomingConnections>) {
         incoming.take_if(|incoming| incoming.poll(proxy, clock::now()));
         std::thread::park_timeout(DRAIN_POLL);
     }
-}
-
-/// Starts all threads of the daemon except that of the control loop, and builds the `Driver` that
-/// will run the loop.
-fn start_parts(
-    prepared: PreparedStart,
-    options: &RunOptions,
-    (log, events): (&log::Log, log::Events),
-    (directory, stored): (StateDirectory, StoredState),
-    launcher: Arc<Launcher>,
-    started: StartedWith,
-) -> io::Result<(Driver, BackgroundThread, LastWrite)> {
-    let PreparedStart {
-        node,
-        digest,
-        mut core,
-        peers,
-        guard,
-        opened,
-        failures,
-        admin,
-        gossip,
-        tracing,
-    } = prepared;
-    let Node {
-        config, identity, ..
-    } = &node;
-    let (admin, admin_listeners) = admin;
-    let (inbox_sender, inbox) = driver_inbox_channel()?;
-
-    let sender = inbox_sender.clone();
-    let report = move |report| sender.send(DriverNotification::Proxy(report));
-    let connections = connection_log::start_connection_log_thread(
-        config.syslog,
-        config.facility,
-        &identity.name,
-        log.lines.clone(),
-    )?;
-    let log_connection = move |record| connections.add(record);
-    let mut listeners = ProxyListeners::new(config, failures);
-    let sockets = listeners
-        .reconcile(opened, count_workers(&config.proxy), |_| false)
-        .opened;
-    let proxy = Proxy::start(
-        Plan::new(config),
-        sockets,
-        config.count_listeners(),
-        config.proxy.clone(),
-        report,
-        log_connection,
-    )?;
-    let forwarding = KernelForwarding::new(guard.instance.number());
-    let services = Services::new(proxy, listeners, forwarding);
-
-    let sender = inbox_sender.clone();
-    let (messages, received) = link::message_queue();
-    let report = Arc::new(move |news| match news {
-        // A message that finds no room is lost, like one in the network.
-        gossip::Report::Message {
-            member,
-            from,
-            message,
-        } => {
-            drop(messages.try_send((member, from, message)));
-        }
-        news => sender.send(DriverNotification::Gossip(news)),
-    });
-    let gossip = Gossip::start(gossip, peers.gossip_sender(), report)?;
-    let sender = inbox_sender.clone();
-    let (link, link_control, timeline, run_link) = link::start(
-        identity.name.clone(),
-        events,
-        (gossip.message_sender(), received),
-        move |report| sender.send(DriverNotification::Link(report)),
-    );
-    if let Some(overrides) = stored.overrides {
-        core.load_overrides(overrides, clock::now(), wall_clock_unix_ms());
-    }
-    timeline.log.load(stored.events);
-    let sender = inbox_sender.clone();
-    let wake = move || sender.send(DriverNotification::Stored);
-    let (storage, last_write) =
-        Storage::start(directory, timeline.log.clone(), stored.damaged, wake)?;
-    let network = ClusterNetwork::new(peers, gossip, link_control, &node, options.node.is_some());
-
-    let sender = inbox_sender.clone();
-    let report = Arc::new(move |report| sender.send(DriverNotification::Health(report)));
-    let health = HealthThread::new(HealthChecks::start(report)?, config);
-
-    let metrics = Metrics::new(config, &config::hex(&digest));
-    let summaries = watch::Sender::default();
-    let report = Reporter::start(
-        &node,
-        metrics,
-        timeline,
-        tracing.clone(),
-        summaries.subscribe(),
-        guard.keyring.ids(),
-    )?;
-    let observer = Arc::new(StatusObserver::new(
-        report.status.subscribe(),
-        Arc::downgrade(&services.proxy),
-        Arc::clone(&report.history),
-    ));
-    let clients = ClusterClients {
-        observer: Arc::clone(&observer),
-        link: link.clone(),
-    };
-    let traffic = TrafficExchange::new(Arc::clone(&observer), link.clone());
-    let (reload_requests, requests) = reload_request_channel();
-    let inbox_of_reloads = inbox_sender.clone();
-    let reloads = ReloadTask {
-        requests,
-        link: link.clone(),
-        launcher: Arc::clone(&launcher),
-        control_loop: ControlLoop::new(move |request| {
-            inbox_of_reloads.send(DriverNotification::Reload(request));
-        }),
-        started,
-    };
-    let daemon = AdminDaemon {
-        launcher: Arc::clone(&launcher),
-        pause: admin.pause.subscribe(),
-        observer: Arc::clone(&observer),
-        clients: clients.clone(),
-        traffic: traffic.clone(),
-        driver: inbox_sender.clone(),
-        reload_requests: reload_requests.clone(),
-        tracing,
-        dropped: log.dropped.clone(),
-        events: report.events.log.clone(),
-    };
-    let resolv_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let names = admin::HostNames::new(&[&identity.name, &ThisHost.hostname()], &resolv_conf);
-    let background = BackgroundThread::start(BackgroundTaskInputs {
-        admin: admin_listeners,
-        sources: admin::Sources {
-            daemon: Box::new(daemon),
-            events: report.events.log.clone(),
-            names,
-        },
-        run_link: Box::pin(run_link),
-        answer_questions: Box::pin(async {
-            tokio::join!(clients.serve(), traffic.serve());
-        }),
-        observer,
-        summaries,
-        seed_names: network.seed_names.subscribe(),
-        reload_requests,
-        reloads,
-        inbox: inbox_sender,
-    })?;
-    let driver = Driver {
-        core,
-        node,
-        inbox,
-        launcher,
-        guard,
-        network,
-        services,
-        health,
-        admin,
-        report,
-        storage,
-        silence: SilentBackends::default(),
-        commands: PendingCommands::default(),
-        wall_clock: ClockStepWatch::default(),
-        adoption: KeepalivedAdoption::default(),
-        decisions: DecisionLog::default(),
-        upgrade: None,
-        check_launcher_at: clock::now(),
-        round: ControlLoopRound::default(),
-        stop: None,
-    };
-    Ok((driver, background, last_write))
 }

@@ -40,30 +40,67 @@ pub(crate) struct Requester {
     pub(crate) answer: Option<oneshot::Sender<ReloadResult>>,
 }
 
+impl Requester {
+    /// Whether a client waits for the result, and so could try again after a refusal.
+    pub(crate) const fn has_client(&self) -> bool {
+        self.answer.is_some()
+    }
+}
+
 /// Why a new daemon starts.
 #[derive(Debug)]
 pub(crate) enum NewDaemonReason {
-    /// The new daemon replaces this one. `changed` lists the changed options if a reload needs the
-    /// new daemon, and is `None` for an upgrade.
-    Replace {
-        changed: Option<Vec<String>>,
-        file: FileVerdict,
-        requester: Requester,
-    },
+    /// The new daemon replaces this one.
+    Replace(Replacement, Requester),
     /// The new daemon only tests whether it could start with the configuration files on disk, and
     /// then ends. The channel receives the digest of that configuration, or the error.
     Trial(oneshot::Sender<Result<String, ErrorReport>>),
+}
+
+/// What a new daemon has that this one lacks.
+#[derive(Debug)]
+pub(crate) enum Replacement {
+    /// The installed binary. The verdict says whether it may start with the files on disk.
+    Binary(FileVerdict),
+    /// A configuration that this daemon can't switch to. The binary stays.
+    Config {
+        /// The digest of the configuration that has passed the trial.
+        digest: String,
+        /// The changed options, for the operator.
+        changed: Vec<String>,
+    },
+}
+
+impl Replacement {
+    /// Fails unless a new daemon with the configuration `started` is the intended one. It has read the
+    /// disk by itself, so it can have a later file, which no trial has seen.
+    pub(crate) fn check_config(&self, started: &str) -> Result<(), Failure> {
+        match self {
+            Self::Config { digest, .. } if digest != started => Err(Failure::new(
+                "the configuration file has changed during the reload",
+                "reload again",
+            )),
+            Self::Config { .. } | Self::Binary(_) => Ok(()),
+        }
+    }
+
+    /// Describes for the operator what a new daemon of this `version` changes.
+    pub(crate) fn describe(&self, version: &str) -> Vec<String> {
+        match self {
+            Self::Config { changed, .. } => changed.clone(),
+            Self::Binary(_) if version == VERSION => {
+                vec![format!("a new daemon of the same version {VERSION}")]
+            }
+            Self::Binary(_) => vec![format!("version {VERSION} -> {version}")],
+        }
+    }
 }
 
 /// An upgrade in progress, as the old daemon sees it: from the start of the new daemon process
 /// until that one has accepted the state or has failed.
 pub(crate) struct UpgradeAttempt {
     pub(crate) reason: NewDaemonReason,
-    /// The thread that starts the new daemon and waits until it is ready.
-    thread: Option<JoinHandle<Result<NewDaemon, ErrorReport>>>,
-    /// The new daemon, once it has reported that it is ready.
-    pub(crate) new: Option<NewDaemon>,
-    pub(crate) deadline: Time,
+    pub(crate) start: DaemonStart,
     /// Whether `SIGHUP` has arrived during this upgrade, perhaps after the new daemon has read the
     /// configuration file. If so, a reload follows when the upgrade has ended.
     pub(crate) reload_again: bool,
@@ -78,13 +115,26 @@ impl UpgradeAttempt {
     ) -> Self {
         Self {
             reason,
-            thread: Some(thread),
-            new: None,
-            deadline: clock::now() + PREPARE_TIMEOUT,
+            start: DaemonStart {
+                thread: Some(thread),
+                ready: None,
+                deadline: clock::now() + PREPARE_TIMEOUT,
+            },
             reload_again: false,
         }
     }
+}
 
+/// The wait for a new daemon.
+pub(crate) struct DaemonStart {
+    /// The thread that starts the new daemon and waits until it is ready.
+    thread: Option<JoinHandle<Result<NewDaemon, ErrorReport>>>,
+    /// The new daemon, once it has reported that it is ready.
+    pub(crate) ready: Option<NewDaemon>,
+    pub(crate) deadline: Time,
+}
+
+impl DaemonStart {
     /// Returns the new daemon if it is ready and waits for the old daemon's state, and `None` if it
     /// is not ready yet. Fails if it could not start or has timed out. Never blocks.
     pub(crate) fn poll_ready_daemon(
@@ -92,13 +142,13 @@ impl UpgradeAttempt {
         now: Time,
     ) -> Result<Option<&mut NewDaemon>, ErrorReport> {
         if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
-            self.new = Some(
+            self.ready = Some(
                 thread
                     .join()
                     .map_err(|_| upgrade_failure(&io::Error::other("a thread has panicked")))??,
             );
         }
-        let Some(new) = &mut self.new else {
+        let Some(new) = &mut self.ready else {
             return Ok(None);
         };
         if new.is_late {
@@ -213,18 +263,6 @@ impl NewDaemon {
         })
     }
 
-    /// Describes for the operator what the new daemon changes: the `changed` options of a reload
-    /// or, if that is `None`, the version of the binary.
-    pub(crate) fn describe_changes(&self, changed: Option<Vec<String>>) -> Vec<String> {
-        changed.unwrap_or_else(|| {
-            vec![if self.version == VERSION {
-                format!("a new daemon of the same version {VERSION}")
-            } else {
-                format!("version {VERSION} -> {}", self.version)
-            }]
-        })
-    }
-
     /// Offers the old daemon's `state` to the new daemon, and waits for the reply until at most
     /// `limit` after `saved_at`, the time at which the state was saved. Returns true if the new
     /// daemon has accepted it.
@@ -238,5 +276,23 @@ impl NewDaemon {
         self.next_offer = LONGEST_OFFER.min(self.next_offer * 2);
         self.is_late = !self.link.offer_state(state, deadline)?;
         Ok(!self.is_late)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_daemon_of_a_reload_has_to_start_with_the_tried_configuration() {
+        let reload = Replacement::Config {
+            digest: "tried".into(),
+            changed: Vec::new(),
+        };
+        assert!(reload.check_config("tried").is_ok());
+        assert!(reload.check_config("later").is_err());
+        // Another version may compute another digest.
+        let upgrade = Replacement::Binary(FileVerdict::Accepted);
+        assert!(upgrade.check_config("later").is_ok());
     }
 }

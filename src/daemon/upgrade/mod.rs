@@ -37,7 +37,9 @@ use std::time::Duration;
 use chinthe_config::Failure;
 
 pub(crate) use self::admin_listeners::{AdminListeners, check_admin_node_port_is_free};
-pub(crate) use self::attempt::{NewDaemon, NewDaemonReason, Requester, UpgradeAttempt};
+pub(crate) use self::attempt::{
+    NewDaemon, NewDaemonReason, Replacement, Requester, UpgradeAttempt,
+};
 pub(crate) use self::connections::{
     IncomingConnections, ReplacedDaemon, await_running, check_room_for_connections,
 };
@@ -45,9 +47,8 @@ pub(crate) use self::inherited::InheritedFromOldDaemon;
 pub(crate) use self::link::{Predecessor, UpgradeLink, UpgradeMessage};
 pub(crate) use self::sockets::{HandoverSockets, SocketPurpose};
 
-/// How long a new daemon may take to become ready in an upgrade. This is shorter than the time that
-/// `reload --cluster` waits for a node's answer.
-pub(crate) const PREPARE_TIMEOUT: Duration = Duration::from_secs(7);
+/// How long a new daemon may take to become ready. `reload --cluster` allows for that time.
+pub(crate) const PREPARE_TIMEOUT: Duration = chinthe_reload::NEW_DAEMON_TIMEOUT;
 
 /// The error for an upgrade in which the new daemon has not replaced the old one.
 pub(crate) fn upgrade_failure(error: &io::Error) -> Failure {

@@ -12,12 +12,20 @@
 //!     │                                                                    │
 //!   this node applies its files, or starts its new daemon                refused
 //! ```
+//!
+//! | scope | own trial | participants | bystanders | they get `Clients` | they get `Forecast` |
+//! |---|---|---|---|---|---|
+//! | `Node` | `Forecast` | none | all running nodes | if the file changes a client's way | if a finding concerns a service that is idle here |
+//! | `Upgrade` | `StartAndForecast` | none | the same | the same | the same |
+//! | `Cluster` | `StartAndForecast`, or `Start` after `apply` | all but those in `without` | those in `without` | the same | never |
+//!
+//! With `--force` no bystander is asked, and `bystanders_to_ask` has two more such cases.
 
 use std::time::Duration;
 
 use super::bystanders::Bystanders;
 use super::host::{
-    Ask, Candidate, ClusterView, Command, Depth, FileVerdict, Scope, Summary, TrialError,
+    Ask, Candidate, Command, Depth, FileVerdict, Membership, Scope, Summary, TrialError,
 };
 use super::messages::{Answers, Question, Refusal};
 use super::participants::{self, NO_NODE_HAS_RELOADED, Participants};
@@ -25,12 +33,13 @@ use crate::trial::{Forecast, judge_forecasts};
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_model::TRIAL_TIME_LIMIT;
 
+/// How long the host lets a new daemon take to become ready.
+pub const NEW_DAEMON_TIMEOUT: Duration = Duration::from_secs(7);
 /// For the participants' trials, which can include the start of a new daemon.
-const CHECK_TIMEOUT: Duration = TRIAL_TIME_LIMIT.saturating_add(Duration::from_secs(6));
+const CHECK_TIMEOUT: Duration = TRIAL_TIME_LIMIT.saturating_add(NEW_DAEMON_TIMEOUT);
 const CLIENTS_TIMEOUT: Duration = Duration::from_secs(5);
 const FORECAST_TIMEOUT: Duration = TRIAL_TIME_LIMIT.saturating_add(Duration::from_secs(2));
-/// Longer than a new daemon may take to become ready.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(8);
+const APPLY_TIMEOUT: Duration = NEW_DAEMON_TIMEOUT.saturating_add(Duration::from_secs(1));
 const REMEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most characters of an error in a message to a new daemon, or to another node.
 const MAX_VERDICT_LENGTH: usize = 1000;
@@ -39,7 +48,7 @@ const MAX_VERDICT_LENGTH: usize = 1000;
 #[derive(Debug)]
 pub(super) struct Coordinator {
     pub(super) command: Command,
-    pub(super) view: ClusterView,
+    pub(super) view: Membership,
 }
 
 /// What a command waits for.
@@ -213,17 +222,17 @@ impl Coordinator {
     /// The bystanders are not asked if the result is certain. They can only add reasons to refuse, unless
     /// they have clients that a `deny` leaves.
     fn bystanders_to_ask(&self, evidence: &Evidence) -> Vec<String> {
-        // A node that becomes a witness gives its services up, and the others keep them.
-        if self.command.force || evidence.own.config.cluster.is_witness(&self.view.node) {
+        if self.command.force {
             return Vec::new();
         }
+        if let Scope::Cluster { without, .. } = &self.command.scope {
+            return self.running_nodes(|name| without.contains(name));
+        }
+        // Only this node gets the file, and a witness never serves a client with it.
+        let is_witness = evidence.own.config.cluster.is_witness(&self.view.node);
         let is_refused = evidence.own.checked.forecast.denials.is_empty()
             && judge_forecasts(&self.reloading(evidence), false).is_err();
-        match &self.command.scope {
-            Scope::Cluster { without, .. } => self.running_nodes(|name| without.contains(name)),
-            _ if is_refused => Vec::new(),
-            _ => self.running_nodes(|_| true),
-        }
+        self.running_nodes(|_| !is_witness && !is_refused)
     }
 
     /// The forecasts of the nodes that would apply the files.
@@ -234,15 +243,17 @@ impl Coordinator {
             .collect()
     }
 
-    /// Returns the warnings, or the reasons to refuse the files.
+    /// Returns the warnings, or the reasons to refuse the files. They have to pass twice.
     fn verdict(&self, evidence: &Evidence) -> Result<Vec<Failure>, ErrorReport> {
-        let remaining = evidence.bystanders.remaining_clients();
         let mut reloading = self.reloading(evidence);
+        // With the bystanders, for the harm to their clients after a failover.
         let bystanders = evidence.bystanders.forecasts();
         let all: Vec<_> = reloading.iter().copied().chain(bystanders).collect();
         judge_forecasts(&all, self.command.force)?;
-        // A bystander that could serve is no replacement: it may be reloading the same file.
-        reloading.push(("", &remaining));
+        // Without them, because one that could serve is no replacement: it may be reloading the same
+        // file. All that still counts of them is whose `deny` leaves clients, which no message names.
+        let remaining = evidence.bystanders.remaining_clients();
+        reloading.push(("the bystanders", &remaining));
         judge_forecasts(&reloading, self.command.force)
     }
 

@@ -44,7 +44,7 @@ pub enum Scope {
 
 /// The cluster as this node sees it now.
 #[derive(Debug, Clone, Default)]
-pub struct ClusterView {
+pub struct Membership {
     /// The name of this node.
     pub node: String,
     /// The digest of its running configuration.

@@ -47,8 +47,9 @@ use self::refusal_watch::RefusalWatch;
 use chinthe_config::{Failure, MAX_NODES};
 use chinthe_model::Time;
 
+pub use self::coordinator::NEW_DAEMON_TIMEOUT;
 pub use self::host::{
-    Ask, Candidate, ClusterView, Command, Conclusion, Depth, FileVerdict, Output, Scope, Summary,
+    Ask, Candidate, Command, Conclusion, Depth, FileVerdict, Membership, Output, Scope, Summary,
     TrialError,
 };
 pub use self::messages::{Answer, Answers, Checked, NoAnswer, Question, Refusal, ReloadId};
@@ -107,7 +108,7 @@ impl<F: Clone, A> Reloader<F, A> {
     /// # Panics
     ///
     /// If the previous command has not ended.
-    pub fn start(&mut self, command: Command, view: ClusterView, now: Time) {
+    pub fn start(&mut self, command: Command, view: Membership, now: Time) {
         assert!(self.command.is_none(), "a node has one command at a time");
         let coordinator = Coordinator { command, view };
         let (depth, step) = coordinator.start();

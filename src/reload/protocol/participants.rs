@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::host::{Candidate, ClusterView, Summary};
+use super::host::{Candidate, Membership, Summary};
 use super::messages::{Answer, Answers, Checked, NoAnswer};
 use crate::trial::ExpectedNode;
 use chinthe_config::{APPLY_COMMAND, Config, ErrorReport, Failure, diff_command};
@@ -24,7 +24,7 @@ enum Objection {
 /// Judges the `answers` to `Check`. Each expected node has to report the `own` configuration, unless
 /// it is in `without`, or is absent and removed by that configuration.
 pub(super) fn judge_checks(
-    view: &ClusterView,
+    view: &Membership,
     without: &[String],
     own: &Candidate,
     mut answers: Answers,
@@ -134,9 +134,9 @@ fn hint_to_remove(name: &str, node: &ExpectedNode) -> String {
     }
 }
 
-/// Fails if `--without` has a name that neither the cluster nor the `new` configuration knows.
+/// Fails if `--without` has this node, or a name that neither the cluster nor the `new` configuration knows.
 pub(super) fn check_names(
-    view: &ClusterView,
+    view: &Membership,
     without: &[String],
     new: &Config,
 ) -> Result<(), Failure> {
@@ -145,6 +145,12 @@ pub(super) fn check_names(
             || view.names.contains(name)
             || new.cluster.nodes.contains_key(name)
     };
+    if without.contains(&view.node) {
+        return Err(Failure::new(
+            format!("`--without`: `{}` is this node", view.node),
+            "run the command on a node that is to reload",
+        ));
+    }
     match without.iter().find(|name| !is_known(name)) {
         None => Ok(()),
         Some(name) => Err(Failure::new(
@@ -155,7 +161,7 @@ pub(super) fn check_names(
 }
 
 /// The other known nodes that are no participants.
-pub(super) fn left_out(view: &ClusterView, participants: &Participants) -> Vec<String> {
+pub(super) fn left_out(view: &Membership, participants: &Participants) -> Vec<String> {
     let known: BTreeSet<_> = view.names.iter().chain(view.expected.keys()).collect();
     let is_left_out = |name: &&String| **name != view.node && !participants.contains_key(*name);
     known.into_iter().filter(is_left_out).cloned().collect()

@@ -21,7 +21,7 @@ const MAX_REMEMBERED: usize = 8;
 pub(super) struct RefusalWatch {
     state: State,
     /// The latest one first.
-    remembered: Vec<Refusal>,
+    remembered: Vec<Remembered>,
 }
 
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ enum State {
 /// A refusal whose cause is too costly to test every [`INTERVAL`], such as a failed health check.
 /// It stands for as long as the configuration on disk has this digest.
 #[derive(Debug)]
-struct Refusal {
+struct Remembered {
     /// `None` until the next trial, if `apply` has refused the files on disk.
     digest: Option<String>,
     error: Confidential,
@@ -49,7 +49,7 @@ impl RefusalWatch {
     }
 
     pub(super) fn remember(&mut self, digest: Option<String>, error: Confidential) {
-        self.remembered.insert(0, Refusal { digest, error });
+        self.remembered.insert(0, Remembered { digest, error });
         self.remembered.truncate(MAX_REMEMBERED);
     }
 

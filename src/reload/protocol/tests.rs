@@ -51,11 +51,11 @@ fn run(
         has_stopped: false,
         entries: Vec::new(),
     };
-    let view = ClusterView {
+    let view = Membership {
         node: "ha1".into(),
         cluster: "a".into(),
         expected: [("ha2".into(), ha2)].into(),
-        ..ClusterView::default()
+        ..Membership::default()
     };
     let mut machine = Machine::default();
     let by = "root".to_owned();
@@ -117,6 +117,31 @@ fn a_removal_needs_force_while_a_running_node_does_not_answer() {
             assert_eq!(refusal(false, false, no_clients), None);
         }
     }
+}
+
+#[test]
+fn a_witness_asks_the_bystanders_only_for_a_reload_of_the_cluster() {
+    let (files, mut candidate) = tried(":443", ":444");
+    std::sync::Arc::make_mut(&mut candidate.config)
+        .cluster
+        .witness = vec!["ha1".into()];
+    let trial = Ok((files, candidate));
+    let refusal = |scope| refusal_of(run((scope, false), false, &trial, &Err(NoAnswer::Late)));
+    assert_eq!(refusal(Scope::Node), None);
+    let error = refusal(cluster(&["ha2"], false)).unwrap();
+    assert!(
+        error.contains("clients of that node are unknown"),
+        "{error}"
+    );
+}
+
+#[test]
+fn a_node_does_not_reload_the_cluster_without_itself() {
+    let listed = "nodes = { ha1 = '192.0.2.21', ha2 = '192.0.2.22' }";
+    let command = (cluster(&["ha1", "ha2"], false), true);
+    let trial = Ok(tried("seeds = []", listed));
+    let error = refusal_of(run(command, false, &trial, &Err(NoAnswer::Late))).unwrap();
+    assert!(error.contains("`ha1` is this node"), "{error}");
 }
 
 #[test]
@@ -210,7 +235,7 @@ fn a_file_that_was_refused_before_the_start_needs_force_also_without_clients() {
     });
     let mut reload = |force| {
         let (by, scope) = ("root".to_owned(), Scope::Node);
-        machine.start(Command { by, force, scope }, ClusterView::default(), NOW);
+        machine.start(Command { by, force, scope }, Membership::default(), NOW);
         machine.handle_trial(Ok(tried(":443", ":444")), NOW);
         match outputs(&mut machine).pop() {
             Some(Output::Conclude(conclusion)) => refusal_of(conclusion),

@@ -7,7 +7,7 @@ use super::{UpgradeState, send_sighup_to_self};
 use crate::driver::Driver;
 use crate::setup::validation::running_node_facts;
 use crate::upgrade::{
-    NewDaemon, NewDaemonReason, Predecessor, ReplacedDaemon, Requester, SocketPurpose,
+    NewDaemon, NewDaemonReason, Predecessor, ReplacedDaemon, Replacement, Requester, SocketPurpose,
     UpgradeAttempt, await_running, upgrade_failure,
 };
 use chinthe_config::{ErrorReport, Failure};
@@ -28,17 +28,19 @@ enum Progress {
     Done,
 }
 
+/// A new daemon that has accepted the state.
+pub(in crate::driver) struct Successor {
+    daemon: NewDaemon,
+    replacement: Replacement,
+    requester: Requester,
+}
+
 /// Starts a new daemon process, for an upgrade, a reload, or a trial of the configuration. The
 /// running daemon works as usual meanwhile. If no daemon can be started now, the requester gets the
 /// error.
 pub(in crate::driver) fn start_new_daemon(driver: &mut Driver, reason: NewDaemonReason) {
-    let is_signal = matches!(
-        reason,
-        NewDaemonReason::Replace {
-            requester: Requester { answer: None, .. },
-            ..
-        }
-    );
+    let is_signal =
+        matches!(&reason, NewDaemonReason::Replace(_, requester) if !requester.has_client());
     if is_signal && driver.upgrade.is_some() {
         // This is no error: a signal that is sent to all processes arrives twice, once directly and
         // once through the launcher.
@@ -78,11 +80,13 @@ fn spawn_upgrade_thread(
         running: running_node_facts(&driver.node, Ports::new(), driver.running_voters()),
         sockets: driver.services.proxy.count_sockets(),
         file: match reason {
-            NewDaemonReason::Replace { file, .. } => file.clone(),
-            NewDaemonReason::Trial(_) => FileVerdict::Accepted,
+            NewDaemonReason::Replace(Replacement::Binary(verdict), _) => verdict.clone(),
+            NewDaemonReason::Replace(Replacement::Config { .. }, _) | NewDaemonReason::Trial(_) => {
+                FileVerdict::Accepted
+            }
         },
     };
-    let upgrade = matches!(reason, NewDaemonReason::Replace { changed: None, .. });
+    let upgrade = matches!(reason, NewDaemonReason::Replace(Replacement::Binary(_), _));
     NewDaemon::start(
         Arc::clone(&driver.launcher),
         upgrade,
@@ -95,9 +99,7 @@ fn spawn_upgrade_thread(
 /// Continues a running upgrade, if there is one: passes this daemon's state to the new daemon once
 /// that is ready. Returns `Some` if the new daemon has accepted the state; from then on this daemon
 /// must send nothing to other nodes.
-pub(in crate::driver) fn continue_upgrade(
-    driver: &mut Driver,
-) -> Option<(NewDaemon, NewDaemonReason)> {
+pub(in crate::driver) fn continue_upgrade(driver: &mut Driver) -> Option<Successor> {
     let mut attempt = driver.upgrade.take()?;
     match (try_hand_over_state(driver, &mut attempt), attempt.reason) {
         (Ok(Progress::Waiting), reason) => {
@@ -106,9 +108,15 @@ pub(in crate::driver) fn continue_upgrade(
             return None;
         }
         (Ok(Progress::Done), NewDaemonReason::Trial(answer)) => {
-            drop(answer.send(Ok(attempt.new?.config)));
+            drop(answer.send(Ok(attempt.start.ready?.config)));
         }
-        (Ok(Progress::Done), reason) => return Some((attempt.new?, reason)),
+        (Ok(Progress::Done), NewDaemonReason::Replace(replacement, requester)) => {
+            return Some(Successor {
+                daemon: attempt.start.ready?,
+                replacement,
+                requester,
+            });
+        }
         (Err(refused), reason) => {
             // The kill fails only if the launcher is dead, and then this process dies too.
             let _ = driver.launcher.kill_processes_with_role(Role::NewDaemon);
@@ -126,19 +134,8 @@ fn try_hand_over_state(
     driver: &mut Driver,
     attempt: &mut UpgradeAttempt,
 ) -> Result<Progress, ErrorReport> {
-    let UpgradeAttempt {
-        deadline,
-        reload_again,
-        ..
-    } = *attempt;
-    let now = clock::now();
-    let request = match &attempt.reason {
-        NewDaemonReason::Replace {
-            changed, requester, ..
-        } => Some((changed.clone(), requester.by.clone())),
-        NewDaemonReason::Trial(_) => None,
-    };
-    let Some(new) = attempt.poll_ready_daemon(now)? else {
+    let (now, deadline) = (clock::now(), attempt.start.deadline);
+    let Some(new) = attempt.start.poll_ready_daemon(now)? else {
         return Ok(Progress::Waiting);
     };
     driver.refuse_if_stopping_or_upgrading()?;
@@ -148,11 +145,13 @@ fn try_hand_over_state(
         None => {}
     }
     // A trial needs no state.
-    let Some((changed, by)) = request else {
+    let NewDaemonReason::Replace(replacement, requester) = &attempt.reason else {
         return Ok(Progress::Done);
     };
-    let reloaded = (new.describe_changes(changed).join(", "), by);
-    let (state, saved_at) = save_state(driver, reloaded, reload_again);
+    replacement.check_config(&new.config)?;
+    let changes = replacement.describe(&new.version).join(", ");
+    let reloaded = (changes, requester.by.clone());
+    let (state, saved_at) = save_state(driver, reloaded, attempt.reload_again);
     // Saving has renewed the holds and the fence. Limit the offer to half a hold, so that they can't
     // expire while this daemon waits.
     let limit = driver.core.node().timing.vip_hold_time() / 2;
@@ -227,7 +226,7 @@ fn report_failed_upgrade(driver: &mut Driver, reason: NewDaemonReason, refused: 
         driver.record_input_in_core(Input::Node(NodeInput::BecomesWitness(false)), clock::now());
     }
     match reason {
-        NewDaemonReason::Replace { requester, .. } => driver.report_reload(Err(refused), requester),
+        NewDaemonReason::Replace(_, requester) => driver.report_reload(Err(refused), requester),
         NewDaemonReason::Trial(answer) => drop(answer.send(Err(refused))),
     }
 }
@@ -236,9 +235,9 @@ fn report_failed_upgrade(driver: &mut Driver, reason: NewDaemonReason, refused: 
 /// until the caller has moved its connections.
 pub(in crate::driver) fn retire_old_daemon(
     mut driver: Driver,
-    mut new: NewDaemon,
-    reason: NewDaemonReason,
+    successor: Successor,
 ) -> ReplacedDaemon {
+    let mut new = successor.daemon;
     driver.admin.pause.send_replace(true);
     driver.services.proxy.set_forwarded(Forwarded::default());
     driver.network.link.retire();
@@ -247,21 +246,15 @@ pub(in crate::driver) fn retire_old_daemon(
     if let Ok((false, _)) = running {
         driver.services.forwarding.stop();
     }
-    let (changed, answer) = match reason {
-        NewDaemonReason::Replace {
-            changed, requester, ..
-        } => (changed, requester.answer),
-        NewDaemonReason::Trial(_) => (None, None),
-    };
     ReplacedDaemon {
         reloaded: Reloaded {
-            changed: new.describe_changes(changed),
+            changed: successor.replacement.describe(&new.version),
             config: new.config,
             ..Reloaded::default()
         },
         link: new.link,
         socket: running.map(|(_, socket)| socket),
-        answer,
+        answer: successor.requester.answer,
         _guard: driver.guard.into_guard(),
     }
 }

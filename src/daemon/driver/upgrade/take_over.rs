@@ -208,6 +208,6 @@ fn take_connections(
     );
     incoming.restart_timeout(clock::now());
     driver.services.incoming = Some(incoming);
-    driver.services.has_outdated_pools = true;
-    driver.services.has_outdated_shares = true;
+    driver.services.mark_pools_outdated();
+    driver.services.mark_shares_outdated();
 }
