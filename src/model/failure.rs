@@ -114,6 +114,16 @@ impl CheckFailure {
             FailureKind::Status | FailureKind::Answer | FailureKind::Command
         )
     }
+
+    /// Whether the check's command has not come to a verdict. `timeout` exits with 124, and a shell with
+    /// more if its program is missing or was killed.
+    pub fn is_broken_command(&self) -> bool {
+        use CommandFailure::{Signal, Start, Status};
+        matches!(
+            self,
+            Self::Command(Status(124.., _) | Signal(..) | Start(_))
+        )
+    }
 }
 
 /// Why a command or another `[[check]]` failed.

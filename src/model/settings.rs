@@ -211,6 +211,8 @@ pub struct BackendSettings {
     pub has_agent: bool,
     /// The health check has `type = "none"`.
     pub has_no_check: bool,
+    /// Only a server with one role passes the health check, such as a primary.
+    pub tests_role: bool,
     /// The backend's health check may pass while the port for clients is closed: the check uses
     /// another protocol, address or port, or none.
     pub has_indirect_check: bool,

@@ -480,6 +480,7 @@ impl World {
         let sample = Vec::from_iter(self.has_clients(node).then_some(client));
         let config = running.config.as_ref().expect("a valid file");
         Baseline {
+            newer_file_on: None,
             node: name(node),
             address: [192, 0, 2, 1].into(),
             digest: running.number.to_string(),

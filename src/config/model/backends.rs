@@ -138,6 +138,7 @@ impl Backend {
             slow_start: check.slow_start,
             has_agent: check.agent.is_some() || check.drain_status.is_some(),
             has_no_check: check.kind == HealthCheckKind::None,
+            tests_role: check.tests_role,
             has_indirect_check: checked_transport != Some(transport)
                 || check.port.is_some()
                 || check.address.is_some(),

@@ -60,7 +60,9 @@ impl HealthCheck {
     /// Whether the check has failed only because the server has another role than the check asks for,
     /// such as replica instead of primary. That needs `tests_role` or `passes_on = "one"`, and a reply.
     pub fn shows_other_role(&self, failure: &CheckFailure) -> bool {
-        (self.tests_role || self.passes_on_one) && failure.is_unexpected_reply()
+        (self.tests_role || self.passes_on_one)
+            && failure.is_unexpected_reply()
+            && !failure.is_broken_command()
     }
 }
 

@@ -35,9 +35,9 @@ use crate::connection_probes::ConnectionProbes;
 use crate::limits::ConnectionLimits;
 use crate::local::{NodeInput, NodeObservation, NodeState};
 use crate::model::{
-    Advertisement, BackendShares, CommandRefusal, MAX_CLUSTER_ADDRESSES, MAX_GROUP_ADDRESSES,
-    Message, OverrideCommand, OverrideStamp, OverrideTarget, OverrideValue, Overrides, Settings,
-    StoredOverrides, TargetedOverride, Time, VipState,
+    Advertisement, BackendShares, CommandRefusal, EndpointId, MAX_CLUSTER_ADDRESSES,
+    MAX_GROUP_ADDRESSES, Message, OverrideCommand, OverrideStamp, OverrideTarget, OverrideValue,
+    Overrides, Settings, StoredOverrides, TargetedOverride, Time, VipState,
 };
 use crate::output::{Effects, Output};
 use crate::overrides::OverrideSchedule;
@@ -62,6 +62,7 @@ pub struct Core {
     pub(crate) vips: Vips,
     overrides: OverrideSchedule,
     writers: Writers,
+    silent: BTreeSet<EndpointId>,
     path_plan: PathCheckPlan,
     limits: ConnectionLimits,
     probes: ConnectionProbes,
@@ -83,6 +84,7 @@ impl Core {
             vips,
             overrides: OverrideSchedule::default(),
             writers: Writers::default(),
+            silent: BTreeSet::new(),
             path_plan: PathCheckPlan::default(),
             limits: ConnectionLimits::new(),
             probes: ConnectionProbes::default(),
@@ -448,6 +450,11 @@ impl Core {
         self.writers.awaited(stamp, &self.node, now)
     }
 
+    /// Takes the verdict of [`Silences`](crate::Silences) for the services whose backends are meant to reply.
+    pub fn set_silent(&mut self, silent: BTreeSet<EndpointId>) {
+        self.silent = silent;
+    }
+
     /// Fails if a command would leave a service fewer usable servers than its `min_backends`.
     pub fn check_min_backends(
         &self,
@@ -458,7 +465,12 @@ impl Core {
         let holders: Vec<_> = self.vips.iter().filter_map(holder_of).collect();
         for settings in &self.settings().services {
             if let Some(service) = self.services().get(settings.id) {
-                service.check_min_backends(settings.min_backends, command, &holders)?;
+                service.check_min_backends(
+                    settings.min_backends,
+                    command,
+                    &holders,
+                    &self.silent,
+                )?;
             }
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! Reloads and new daemons, on a node without peers.
 
+mod addresses;
 mod client_orders;
 mod commands;
 mod draining;
@@ -10,6 +11,7 @@ mod overrides;
 mod peers;
 mod roster;
 mod timing;
+mod writer;
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -218,10 +220,14 @@ impl TestNode {
     }
 
     fn check_backend(&mut self, name: &str, success: bool) {
+        self.check_address(name, 1, success);
+    }
+
+    fn check_address(&mut self, name: &str, host: u8, success: bool) {
         self.handle(Input::Health(HealthInput::HealthChecked {
             age: std::time::Duration::ZERO,
             backend: backend(name),
-            address: Some(address(1)),
+            address: Some(address(host)),
             failure: (!success).then_some(crate::CheckFailure::Refused),
             is_extra: false,
         }));

@@ -51,8 +51,9 @@ impl DeadAddresses {
             .retain(|id, _| node.members.get(*id).is_some());
         self.find_overdue(node, now);
         let running: Vec<_> = node.members.alive_or_suspect(now).collect();
-        // The silent nodes may be the larger side of a partition, and reach these servers.
-        if 1 + running.len() < node.count_silent_nodes() {
+        // The silent nodes may be the other side of a partition, and reach these servers. If both halves
+        // removed the addresses that they don't reach, none would be left.
+        if running.len() < node.count_silent_nodes() {
             return Vec::new();
         }
         let is_dead_everywhere = |stamp: &OverrideStamp| {

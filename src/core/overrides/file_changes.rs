@@ -1,7 +1,8 @@
 //! The overrides that a change of this node's configuration ends.
 //!
-//! A new weight in the file is the operator's latest word, so it ends the override of that weight. A
-//! backend that was removed and returns with another address is another server, so its drain ends.
+//! A new weight in the file is the operator's latest word, so it ends the override of that weight,
+//! unless the cluster had that file before the override was set. A backend
+//! that was removed and returns with another address is another server, so its drain ends.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +49,8 @@ pub(super) fn follow_file(
                 service: before.service.clone(),
                 backend: before.backend.clone(),
             };
-            let applying = overrides.applying(&target, kind, now).into_iter();
+            let applying = (overrides.applying(&target, kind, now).into_iter())
+                .filter(|(_, entry)| entry.weight_in_file != Some(present.weight));
             ended.extend(applying.map(|(_, entry)| (target.clone(), entry.clone())));
         }
     }

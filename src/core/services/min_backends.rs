@@ -1,19 +1,23 @@
 //! `min_backends`: whether a command leaves a service enough usable servers. A *server* is one address of
 //! a backend.
 
+use std::collections::BTreeSet;
+
 use super::{Backend, Endpoint, Service};
 use crate::model::{
-    AdminState, CommandRefusal, MemberId, OverrideCommand, OverrideTarget, OverrideValue, Verdict,
+    AdminState, CommandRefusal, EndpointId, MemberId, OverrideCommand, OverrideTarget,
+    OverrideValue, Verdict,
 };
 
 impl Service {
     /// Refuses a `command` that takes a usable server out, and leaves fewer than `configured`. `holders`
-    /// are the nodes that hold a VIP.
+    /// are the nodes that hold a VIP. A `silent` server doesn't count among those that are left.
     pub(crate) fn check_min_backends(
         &self,
         configured: Option<usize>,
         command: &OverrideCommand,
         holders: &[MemberId],
+        silent: &BTreeSet<EndpointId>,
     ) -> Result<(), CommandRefusal> {
         let (mut servers, mut left, mut unchecked, mut takes_usable) = (0, 0, 0, false);
         for backend in self.backends() {
@@ -21,11 +25,13 @@ impl Service {
             changes.retain(|(target, _)| target.names_backend(self.name(), backend.name()));
             servers += backend.endpoints().len().max(1);
             for endpoint in backend.endpoints() {
+                let id = (endpoint.address()).map(|address| EndpointId::new(address, backend.id()));
                 match health(backend, endpoint, holders) {
                     Verdict::Down => {}
                     _ if !is_in_service(backend, endpoint, &changes) => {
                         takes_usable |= is_in_service(backend, endpoint, &[]);
                     }
+                    _ if id.is_some_and(|id| silent.contains(&id)) => {}
                     Verdict::Up => left += 1,
                     Verdict::Unknown => unchecked += 1,
                 }

@@ -64,11 +64,16 @@ pub(super) fn first(follower: &Follower, service: &Service, others: Others<'_>) 
         let works = backend.may_become_writer() && backend.verdict() != Verdict::Down;
         works.then_some((clients, server?))
     });
-    let server = match used.max_by_key(|(clients, _)| *clients) {
-        Some((_, server)) => server,
-        None => first_usable(service, others, |_| true)?,
+    let Some((_, server)) = used.max_by_key(|(clients, _)| *clients) else {
+        let server = first_usable(service, others, |_| true)?;
+        return Some(rows(service, server, WriterCause::First, None));
     };
-    Some(rows(service, server, WriterCause::First, None))
+    // The clients have gone to a `backup`, so the servers before it lack their writes. A check for the role
+    // keeps those out by itself, and fails for each standby.
+    let earlier = (service.backends().iter()).take_while(|one| one.server() != Some(server));
+    let failed = earlier.filter(|one| one.verdict() == Verdict::Down && !one.settings().tests_role);
+    let stale = failed.filter_map(Backend::server);
+    Some(rows(service, server, WriterCause::First, stale))
 }
 
 /// The choice that replaces a writer that is down, in maintenance, or gone from the file.
@@ -77,7 +82,7 @@ pub(super) fn successor(
     service: &Service,
     others: Others<'_>,
 ) -> Option<Rows> {
-    let (stamp, choice) = (follower.choice).filter(|_| follower.stage == WriterStage::Open)?;
+    let (stamp, _) = (follower.choice).filter(|_| follower.stage == WriterStage::Open)?;
     let votes = others.count_votes(stamp, follower.vote(Some(service), others));
     let cause = if (service.writer()).is_some_and(|one| one.admin_state() == AdminState::Maint) {
         WriterCause::Maint
@@ -95,8 +100,8 @@ pub(super) fn successor(
             || passed.any(|passed| passed.contains(&backend.id()))
     };
     let server = first_usable(service, others, is_checked)?;
-    let failed = follower.has_failed.then_some(choice.server);
-    Some(rows(service, server, cause, failed))
+    let stale = follower.stale_when_replaced(service);
+    Some(rows(service, server, cause, stale))
 }
 
 /// The first usable server besides the writer. `None` also while an earlier one awaits a check, or if

@@ -58,8 +58,8 @@ impl Writers {
             return refuse(SwitchRefusal::Unchecked);
         }
         let follower = self.followers.get(service.name());
-        let failed = follower.and_then(|one| one.server().filter(|_| one.has_failed));
-        let rows = choice::rows(service, server, WriterCause::Switch, failed);
+        let stale = follower.and_then(|one| one.stale_when_replaced(service));
+        let rows = choice::rows(service, server, WriterCause::Switch, stale);
         let mut entries = stamp_rows(rows, node, earliest);
         if let Some((_, entry)) = entries.last_mut() {
             entry.author.clone_from(&command.author);

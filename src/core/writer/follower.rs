@@ -70,6 +70,13 @@ impl Follower {
         self.choice.map(|(_, choice)| choice.server)
     }
 
+    /// The writer, if it is stale once it is replaced. That holds if it has failed, and with a check for the
+    /// role in any case: a server that passes it again is a second primary, and gets no later writes.
+    pub(super) fn stale_when_replaced(&self, service: &Service) -> Option<ServerId> {
+        let tests_role = (service.backends().iter()).any(|one| one.settings().tests_role);
+        self.server().filter(|_| self.has_failed || tests_role)
+    }
+
     /// Takes the table's choice. A new row for the same server disturbs no client.
     pub(super) fn follow(&mut self, choice: Option<(OverrideStamp, WriterChoice)>) {
         if choice.map(|(_, choice)| choice.server) != self.server() {

@@ -307,14 +307,13 @@ fn own_answer(observer: &StatusObserver, question: &Question) -> Option<Answer> 
     Some(answer)
 }
 
-/// The other nodes that may have clients, and whether each one runs.
+/// The other nodes that may have clients, and whether each one runs or is still stopping.
 pub(crate) fn other_nodes(latest: &Published) -> impl Iterator<Item = (String, bool)> {
     let cluster = &latest.snapshot.core.cluster;
-    let expected = cluster
-        .roster
-        .nodes()
-        .filter(|(_, record)| record.is_expected_to_run());
-    let known = expected.map(|(id, record)| (record.name.clone(), cluster.is_running(id)));
+    let is_present = |id| (cluster.member(id)).is_some_and(|one| one.may_have_connections);
+    let known = (cluster.roster.nodes())
+        .filter(move |(id, record)| record.is_expected_to_run() || is_present(*id))
+        .map(move |(id, record)| (record.name.clone(), is_present(id)));
     let unseen = cluster.roster.unseen_configured_nodes();
     let all = known.chain(unseen.map(|named| (peer_from_config_entry(named).name, false)));
     all.filter(|(name, _)| !latest.snapshot.node.config.cluster.is_witness(name))

@@ -258,6 +258,8 @@ impl Driver {
         let (proxy, directory) = (&self.services.proxy, self.network.view.directory());
         if let Some(values) = self.silence.update_if_due(proxy, directory, clock::now()) {
             self.network.gossip.publish(values);
+            self.core
+                .set_silent(self.silence.where_replies_are_due(&self.node.config));
         }
         self.publish_state_if_idle();
         self.answer_confirmed_commands();

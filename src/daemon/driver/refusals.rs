@@ -136,6 +136,18 @@ pub(super) fn warn_of_removal(
     if command.values != [OverrideValue::Registered(false)] {
         return warnings;
     }
+    if let OverrideTarget::Address {
+        service,
+        backend,
+        address,
+    } = &command.target
+        && (core.overrides().registered(service, backend)).all(|(known, _)| known != *address)
+    {
+        warnings.push(Failure::new(
+            format!("`{service}/{backend}` did not have {address}"),
+            "it was removed before, or has another group or address; `chinthe status` lists them",
+        ));
+    }
     if let Err(CommandRefusal::TooFewServers {
         service,
         left,

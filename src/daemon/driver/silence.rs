@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_cluster::publish::{Directory, Pair, keys};
+use chinthe_config::Config;
 use chinthe_core::{EndpointId, SavedSilences, Silences, Time};
 use chinthe_proxy::Proxy;
 use chinthe_wire::member_id;
@@ -30,7 +31,16 @@ impl SilentBackends {
         self.verdict = self.evidence.silent(now).into();
     }
 
-    /// Returns the values to publish, if there are new ones.
+    /// The silent addresses of the services whose backends are meant to reply.
+    pub(super) fn where_replies_are_due(&self, config: &Config) -> BTreeSet<EndpointId> {
+        let one_way = config.services.iter().filter(|service| !service.replies);
+        let excused: BTreeSet<_> =
+            (one_way.flat_map(|one| &one.backends).map(|one| one.id)).collect();
+        let silent = self.verdict.iter().copied();
+        silent.filter(|id| !excused.contains(&id.backend)).collect()
+    }
+
+    /// Returns the values to publish, if there are new ones or the verdict may have changed.
     pub(super) fn update_if_due(
         &mut self,
         proxy: &Proxy,
@@ -49,13 +59,14 @@ impl SilentBackends {
         (self.evidence).update(&proxy.take_reply_evidence(), others.collect(), now);
         let verdict = self.evidence.silent(now);
         // An address that returns to a pool needs its mark again.
-        if !verdict.is_empty() || !self.verdict.is_empty() {
+        let has_verdict = !verdict.is_empty() || !self.verdict.is_empty();
+        if has_verdict {
             proxy.set_silent(&verdict);
             self.verdict = verdict.into();
         }
         let reports = self.evidence.reports(now);
         let had_published = std::mem::replace(&mut self.has_published, !reports.is_empty());
-        (had_published || self.has_published)
+        (had_published || self.has_published || has_verdict)
             .then(|| keys::SILENCES.write(reports.chunks(REPORTS_PER_SLOT).map(<[_]>::to_vec)))
     }
 }

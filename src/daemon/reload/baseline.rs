@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crate::setup::Node;
 use chinthe_config::{Config, Forward, SampledClient};
 use chinthe_core::{
-    AdminState, ClientOrders, Holders, Observation, OverrideTarget, PriorityContribution, Quorum,
-    Roster, Shortage, SuccessionOrder, Time, Verdict,
+    AdminState, ClientOrders, Holders, Observation, OverrideKind, OverrideTarget,
+    PriorityContribution, Quorum, Roster, Shortage, SuccessionOrder, Time, Verdict,
 };
 use chinthe_reload::{
     Baseline, Clients, ExpectedNode, LastLosses, Membership, Ports, RunningBackend,
@@ -57,17 +57,21 @@ pub(crate) fn observe_baseline(
                 is_down: backend.verdict == Verdict::Down,
                 is_usable: backend.is_usable,
                 is_ready: backend.admin == AdminState::Ready,
+                is_standby: backend.is_standby,
+                is_stale: backend.is_stale,
                 weight: Some(backend.weight).filter(|weight| *weight != configured.weight),
             };
             // An agent check can change the weight, too, and sets it again under a new name.
-            let has_weight = || {
+            if is_named(&configured.name) {
+                let target = OverrideTarget::Backend {
+                    service: service.name.clone(),
+                    backend: configured.name.clone(),
+                };
                 let all = &core.overrides.all;
-                let (_, weight) =
-                    all.backend_state_and_weight(&service.name, &configured.name, now);
-                weight.is_some()
-            };
-            if is_named(&configured.name) && has_weight() {
-                weighted.insert(backend.id, configured.weight);
+                for (_, entry) in all.applying(&target, OverrideKind::Weight, now) {
+                    let beside = entry.weight_in_file.unwrap_or(configured.weight);
+                    weighted.insert(backend.id, [configured.weight, beside]);
+                }
             }
             if !state.is_ready || weighted.contains_key(&backend.id) {
                 overridden_ids.insert(backend.id);
@@ -142,6 +146,9 @@ pub(crate) fn observe_baseline(
         address: node.identity.address,
         digest: node.digest.clone(),
         expected: expected_nodes(&core.cluster.roster),
+        newer_file_on: (core.cluster.running_members())
+            .find(|other| core.cluster.has_older_config(core.node.id, other.id))
+            .map(|other| other.name().to_owned()),
         running,
         missing_ports,
         clients: Clients::default(),

@@ -22,6 +22,8 @@ pub struct MemberObservation {
     pub last_seen_at: Time,
     /// The member's multicast arrives here, and its unicast doesn't.
     pub is_only_multicast: bool,
+    /// The member runs, or is stopping and lets its connections end.
+    pub may_have_connections: bool,
 }
 
 impl MemberObservation {
@@ -47,6 +49,7 @@ impl Members {
             advertised_at: member.advertised_at,
             last_seen_at: member.last_seen_at,
             is_only_multicast: member.is_responsive(now) && member.is_received_only_by_multicast(),
+            may_have_connections: member.may_have_connections(now),
         });
         members.collect()
     }

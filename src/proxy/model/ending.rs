@@ -75,6 +75,15 @@ impl Reply {
         }
     }
 
+    /// The state for a new daemon. The old one has counted a missed reply, so the new one has nothing to
+    /// count, or to take back.
+    pub(crate) fn after_upgrade(self) -> Self {
+        match self {
+            Self::Missed => Self::AwaitedAgain,
+            other => other,
+        }
+    }
+
     /// Whether the client has sent the last bytes.
     pub(crate) fn is_outstanding(self) -> bool {
         matches!(

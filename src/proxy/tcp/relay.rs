@@ -92,7 +92,6 @@ impl Relay {
     /// Counts the connection at its backend as the old daemon did. `None` if an attachment is missing.
     pub(crate) fn import(
         moved: &MovedRelay,
-        reply: Reply,
         permit: BackendPermit,
         attachments: &Incoming,
         context: &mut WorkerContext,
@@ -106,10 +105,6 @@ impl Relay {
         };
         if !relay.has_backend() {
             relay.release_backend();
-        }
-        if reply == Reply::Missed {
-            // A late reply takes this back.
-            relay.counters.backend.unanswered.add(1);
         }
         Some(relay)
     }

@@ -206,6 +206,27 @@ fn a_half_closed_connection_continues_in_its_open_direction() {
 }
 
 #[test]
+fn a_new_daemon_does_not_count_an_unanswered_client_again() {
+    let (backend, connections) = Backend::manual();
+    let service = Service::start(&[(backend.address, 1)]);
+    let (mut client, mut server) = (service.connect(), connections.recv_timeout(LONG).unwrap());
+    client.write_all(b"request").unwrap();
+    client
+        .set_read_timeout(Some(Duration::from_millis(1100)))
+        .unwrap();
+    assert!(client.read(&mut [0]).is_err());
+    client.shutdown(Shutdown::Write).unwrap();
+    wait_until(|| service.backend_counters(0).unanswered == 1);
+    let service = upgrade(service, &Setup::default(), &pool_of(backend.address));
+    assert_eq!(service.backend_counters(0).unanswered, 0);
+    assert_eq!(read_to_end(&mut server), "request");
+    server.write_all(b"late").unwrap();
+    drop(server);
+    service.wait_until_idle();
+    assert_eq!(service.backend_counters(0).unanswered, 0);
+}
+
+#[test]
 fn an_upgrade_restarts_no_idle_timeout() {
     let idle = Duration::from_millis(500);
     let setup = Setup {

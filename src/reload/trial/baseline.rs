@@ -25,6 +25,9 @@ pub struct Baseline {
     /// The other nodes that belong to the cluster and have to get a cluster-wide change of the
     /// configuration, by name.
     pub expected: BTreeMap<String, ExpectedNode>,
+    /// A running node whose file is newer than this node's.
+    #[serde(default)]
+    pub newer_file_on: Option<String>,
     /// What the validation of the new files needs.
     pub running: RunningNodeFacts,
     /// The configured ports that the node could not open after a crash.
@@ -39,9 +42,10 @@ pub struct Baseline {
     /// The backends whose state or weight an operator has set, with their configured addresses.
     #[serde(rename = "drained")]
     pub overridden: Vec<(BackendId, String)>,
-    /// The backends whose weight an operator has set, with their configured weights.
+    /// The backends whose weight an operator has set, with the configured weights that leave it so: the
+    /// running one, and that of the node which took the command.
     #[serde(default)]
-    pub weighted: BTreeMap<BackendId, u16>,
+    pub weighted: BTreeMap<BackendId, [u16; 2]>,
     /// The healthy addresses of each backend with `register` that has any.
     #[serde(default)]
     pub registered: BTreeMap<BackendId, Vec<std::net::SocketAddr>>,
@@ -57,7 +61,7 @@ pub struct Baseline {
 impl Baseline {
     /// Whether a file with this `backend` ends the override of its weight.
     pub(super) fn ends_weight_override(&self, backend: &Backend) -> bool {
-        (self.weighted.get(&backend.id)).is_some_and(|before| *before != backend.weight)
+        (self.weighted.get(&backend.id)).is_some_and(|kept| !kept.contains(&backend.weight))
     }
 }
 
@@ -89,6 +93,12 @@ pub struct RunningBackend {
     pub is_usable: bool,
     /// Whether the backend is in service: no operator has drained it or put it into maintenance.
     pub is_ready: bool,
+    /// Whether the service has a writer, and that is another server.
+    #[serde(default)]
+    pub is_standby: bool,
+    /// Whether the backend is a former writer that may lack writes.
+    #[serde(default)]
+    pub is_stale: bool,
     /// The weight that an operator has set for the backend, if it differs from the configured one.
     pub weight: Option<u16>,
 }
@@ -218,6 +228,7 @@ impl Baseline {
             address: [192, 0, 2, 21].into(),
             digest: String::new(),
             expected: BTreeMap::new(),
+            newer_file_on: None,
             running: RunningNodeFacts::default(),
             missing_ports: Ports::new(),
             clients: Clients::default(),

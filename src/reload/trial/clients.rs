@@ -193,7 +193,8 @@ impl Way {
         // A key that was there before gets the client only because a better one is gone.
         let mut outranked = self.outranked.iter();
         let is_fallback = outranked.any(|(old_key, old)| old_key == key && is_successor_of(*old));
-        if is_successor_of(self.service) || !key.is_empty() && !is_fallback {
+        let is_meant = is_successor_of(self.service) || !key.is_empty();
+        if service.id == self.service || is_meant && !is_fallback {
             Ok(Some(service))
         } else {
             Err(Harm::OtherService(service.id))
@@ -252,6 +253,19 @@ impl Clients {
         }
     }
 
+    /// The pairs of a running service and another one in `config` that would get some of its clients.
+    pub(super) fn moves(&self, config: &Config) -> BTreeSet<(ServiceId, ServiceId)> {
+        let new = Routing::of(config);
+        let served = self.list.iter().filter(|client| !client.is_blocked);
+        let moves = served.filter_map(|Client { seen, way, .. }| {
+            match new.destination(seen.transport, seen.frontend, name_of(seen)) {
+                Destination::Service(to, _) if to.id != way.service => Some((way.service, to.id)),
+                _ => None,
+            }
+        });
+        moves.collect()
+    }
+
     /// Adds to `forecast` what `config` would do to these clients of the node called `node`, and to those
     /// of its other programs.
     pub(crate) fn judge(
@@ -266,6 +280,7 @@ impl Clients {
         let open = programs.open.iter().filter(|at| removed.contains(&at.ip()));
         let mut closed: BTreeSet<_> = open.map(|at| (Transport::Tcp, *at)).collect();
         let mut examples = BTreeMap::new();
+        let mut names = BTreeMap::<_, BTreeSet<_>>::new();
         for client in &self.list {
             let SampledClient {
                 transport,
@@ -294,6 +309,7 @@ impl Clients {
                 Err(harm) => {
                     let from = Some(client.way.service);
                     examples.entry((harm, from)).or_insert(client);
+                    (names.entry((harm, from)).or_default()).extend(name_of(&client.seen));
                 }
             }
         }
@@ -302,8 +318,15 @@ impl Clients {
             forecast.add_cutoff(failure);
         }
         let mut shown = 0;
-        for ((harm, _), client) in examples {
-            let failure = self.describe_harm(harm, client, &new);
+        for ((harm, from), client) in examples {
+            let mut failure = self.describe_harm(harm, client, &new);
+            // One name may be removed on purpose, and another one mistyped.
+            if let Some(names) = names.remove(&(harm, from)).filter(|all| all.len() > 1)
+                && let Some(hint) = &mut failure.hint
+            {
+                let names = names.iter().map(|name| format!("`{name}`"));
+                *hint = format!("{}; {hint}", list("this concerns ", names, ", "));
+            }
             if let Harm::Refused(service, Obstacle::Deny) = harm {
                 forecast.denials.insert(service, failure);
             } else if shown < MAX_SHOWN {
@@ -695,6 +718,23 @@ mod tests {
                 .unwrap()
                 .contains("of `shop` to `sites`")
         );
+    }
+
+    #[test]
+    fn a_new_name_of_the_default_service_hides_no_removed_one() {
+        let default = "[[service]]\nname = 'www'\nlisten = ['192.0.2.69:443']";
+        let running = changed("#end", default);
+        let renamed = running.replace("'www'", "'site'");
+        assert_eq!(refusal(&running, &renamed), None);
+        let error = refusal(&running, &renamed.replace("#apps", "enabled = false")).unwrap();
+        assert!(error.contains("of `apps` to `site`"), "{error}");
+    }
+
+    #[test]
+    fn a_refusal_has_each_server_name_that_is_lost() {
+        let file = changed("'shop.a.org', 'b.org'", "'b.ogr'").replace("*.a.org", "*.y.a.org");
+        let error = refusal(FILE, &file).unwrap();
+        assert!(error.contains("`b.org`, `shop.a.org`"), "{error}");
     }
 
     #[test]

@@ -13,8 +13,8 @@ use chinthe_config::{
     duration_text, is_name_covered, list,
 };
 use chinthe_model::{
-    BackendId, CheckFailure, CheckResult, CommandFailure, Mac, PriorityContribution, ServiceId,
-    TRIAL_TIME_LIMIT, Tracked, TrialResults, Verdict, Weight,
+    BackendId, Balance, CheckFailure, CheckResult, CommandFailure, Mac, PriorityContribution,
+    ServiceId, TRIAL_TIME_LIMIT, Tracked, TrialResults, Verdict, Weight,
 };
 
 const BACKEND_HINT: &str = "compare `check` and `address` with what the backends serve";
@@ -56,6 +56,8 @@ struct ReloadPredictor<'a> {
     results: &'a TrialResults,
     interfaces: &'a [Interface],
     backends: BTreeMap<ServiceId, PredictedBackends>,
+    /// See [`Clients::moves`](super::Clients::moves).
+    moves: BTreeSet<(ServiceId, ServiceId)>,
 }
 
 pub(super) fn predict_reload_effects(
@@ -81,6 +83,7 @@ pub(super) fn predict_reload_effects(
         results,
         interfaces,
         backends: backends.collect(),
+        moves: baseline.clients.moves(config),
     };
     // A node holds all VIPs of a group or none.
     let unfit = config.vips.iter().filter(|vip| !prediction.can_hold(vip));
@@ -143,10 +146,18 @@ fn predict_backends(
     results: &TrialResults,
 ) -> PredictedBackends {
     let mut sum = PredictedBackends::default();
+    let of = |backend: &Backend| running.get(&backend.id);
+    // While the file has a working writer's name, no other server is meant to get its clients.
+    let is_single = service.balance == Balance::Single;
+    let has_standby = (service.backends.iter().filter_map(of)).any(|old| old.is_standby);
+    let is_writer = |old: &RunningBackend| has_standby && !old.is_standby && old.is_usable;
+    let keeps_writer = is_single && service.backends.iter().filter_map(of).any(is_writer);
     for backend in &service.backends {
         let name = &backend.name;
-        let old = running.get(&backend.id);
-        if old.is_some_and(|old| !old.is_ready) {
+        let old = of(backend);
+        if old.is_some_and(|old| !old.is_ready || is_single && old.is_stale)
+            || keeps_writer && !old.is_some_and(is_writer)
+        {
             continue;
         }
         let kept = old.filter(|_| !baseline.ends_weight_override(backend));
@@ -322,10 +333,12 @@ impl ReloadPredictor<'_> {
     }
 
     /// Whether this node serves the clients of the new file's `service` already now: a healthy
-    /// running service has the same id, or listens at one of its addresses under another name.
+    /// running service has the same id, has one of its clients, or listens at one of its addresses under
+    /// another name.
     fn is_service_served_now(&self, service: &Service) -> bool {
         let has_its_clients = |old: &RunningService| {
             old.id == service.id
+                || self.moves.contains(&(old.id, service.id))
                 || old.transport == service.transport
                     && old.server_names == service.server_names
                     && old.listen.iter().any(|at| listens_at(service, *at))
@@ -699,6 +712,78 @@ mod tests {
     fn a_service_that_fails_the_trial_breaks_on_the_holder_of_a_vip_that_does_not_track_it() {
         assert_eq!(outlooks(UNTRACKED, true, false), [Breaks, Serves]);
         assert_eq!(outlooks(UNTRACKED, false, false), [Loses, Serves]);
+    }
+
+    /// The outlook of the service `name` in the `new` file, whose backends `failing` fail the trial.
+    fn outlook_of(name: &str, new: &str, baseline: &Baseline, failing: &str) -> Outlook {
+        let (config, _) = chinthe_config::parse(new, "test").unwrap();
+        let backends = config.services.iter().flat_map(|one| &one.backends);
+        let failed = backends.filter(|one| one.name == failing);
+        let results = TrialResults {
+            backends: (failed.map(|one| (one.id, Some(Err(CheckFailure::Refused))))).collect(),
+            ..TrialResults::default()
+        };
+        let forecast = predict_reload_effects(&config, baseline, &results, &BTreeMap::new(), &[]);
+        let (services, _) = sorted_services_and_vips(&config);
+        let subject = services.iter().position(|one| one.name == name);
+        forecast.outlook(subject.unwrap()).unwrap()
+    }
+
+    const HEAD: &str = "[cluster]\nname = 'a'\nseeds = []\n\
+        [[vip]]\nname = 'v'\naddress = '192.0.2.69'\ninterface = 'eth1'\n\
+        [[service]]\nname = 'old'\nlisten = ['192.0.2.69:443']\n\
+        backend = [{ name = 'one', address = '192.0.2.1:1' }, { name = 'two', address = '192.0.2.2:1' }]\n";
+
+    #[test]
+    fn a_new_service_without_a_working_backend_breaks_only_if_it_takes_present_clients() {
+        let (running, _) = chinthe_config::parse(HEAD, "test").unwrap();
+        let new = format!(
+            "{HEAD}[[service]]\nname = 'new'\nlisten = ['192.0.2.69:443']\nserver_names = ['a.org']\n\
+             backend = [{{ name = 'dead', address = '192.0.2.3:1' }}]"
+        );
+        for (name, outlook) in [("a.org", Breaks), ("b.org", Idle)] {
+            let client = chinthe_config::SampledClient {
+                transport: Transport::Tcp,
+                frontend: ([192, 0, 2, 69], 443).into(),
+                server_name: Some(chinthe_config::RequestedName::new(name, "")),
+                address: [10, 0, 0, 1].into(),
+                proxy: None,
+                was_blocked: false,
+            };
+            let mut baseline = Baseline::serving(&running);
+            let losses = crate::LastLosses::default();
+            baseline.clients = crate::Clients::describe(vec![client], &running, &[], losses);
+            assert_eq!(outlook_of("new", &new, &baseline, "dead"), outlook);
+        }
+    }
+
+    #[test]
+    fn neither_a_standby_nor_a_stale_server_makes_up_for_a_mistyped_writer() {
+        let file = format!("{HEAD}balance = 'single'");
+        let (running, _) = chinthe_config::parse(&file, "test").unwrap();
+        let baseline = |is_stale| {
+            let backends = running.services[0].backends.iter().map(|one| {
+                let is_standby = one.name == "two";
+                let state = RunningBackend {
+                    is_down: false,
+                    is_usable: true,
+                    is_ready: true,
+                    is_standby,
+                    is_stale: is_standby && is_stale,
+                    weight: None,
+                };
+                (one.id, state)
+            });
+            Baseline {
+                backends: backends.collect(),
+                ..Baseline::serving(&running)
+            }
+        };
+        assert_eq!(outlook_of("old", &file, &baseline(false), "one"), Breaks);
+        assert_eq!(outlook_of("old", &file, &baseline(false), "two"), Serves);
+        let removed = file.replace("{ name = 'one', address = '192.0.2.1:1' }, ", "");
+        assert_eq!(outlook_of("old", &removed, &baseline(false), ""), Serves);
+        assert_eq!(outlook_of("old", &removed, &baseline(true), ""), Breaks);
     }
 
     #[test]

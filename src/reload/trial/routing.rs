@@ -117,7 +117,8 @@ impl<'c> Routing<'c> {
         })
     }
 
-    /// The keys of other services than `chosen` that also match a client, but rank lower.
+    /// The keys of other services than `chosen` that also match a client, but rank lower. That of the
+    /// default service is empty.
     pub(super) fn outranked_keys(
         &self,
         frontend: SocketAddr,
@@ -125,6 +126,10 @@ impl<'c> Routing<'c> {
         chosen: ServiceId,
     ) -> Vec<(String, ServiceId)> {
         let mut outranked = Vec::new();
+        if let Some(Listener::ByName(routes)) = self.listeners_at(Transport::Tcp, frontend).next() {
+            let default = routes.default.filter(|id| *id != chosen);
+            outranked.extend(default.map(|id| (String::new(), id)));
+        }
         for listener in self.listeners_at(Transport::Tcp, frontend) {
             let Listener::ByName(routes) = listener else {
                 continue;

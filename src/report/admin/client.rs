@@ -257,13 +257,13 @@ impl From<ClientError> for ErrorReport {
                     "give the file with the token: `--token-file FILE`, or the token itself in CHINTHE_TOKEN"
                 }
                 StatusCode::UNPROCESSABLE_ENTITY => {
-                    "nothing has changed; `register` of the backend has the addresses that it can have"
+                    "nothing has changed, and `--force` makes no difference"
                 }
                 StatusCode::FORBIDDEN => {
-                    "run this command on the node itself, where it needs no token; or add the right to `may` in the token's `[[admin.token]]`"
+                    "run this command on the node itself, without a token; or compare it with `may` and `services` of the token's `[[admin.token]]`, and with `admin.node_access`"
                 }
                 StatusCode::CONFLICT => {
-                    "nothing has changed; `--force` overrides the refusal, except that of a move. For a move or the drain of a node, `chinthe explain VIP` compares the nodes"
+                    "nothing has changed. `chinthe status` lists the overrides with their owners, and `chinthe explain VIP` compares the nodes; `--force` overrides each refusal except that of a move"
                 }
                 StatusCode::GATEWAY_TIMEOUT => {
                     "a node gets overrides at port 7780/udp; `chinthe status` shows what is wrong with it. Repeat the command before you rely on it"

@@ -121,7 +121,9 @@ async fn search_lists(target: &OverrideTarget, status: &Status, daemon: &dyn Dae
     let open = list.connections.iter().filter(is_own).count() as u64;
     let runs = |node: &str| {
         let mut members = status.members.iter();
-        members.any(|member| member.name == node && member.state != MemberState::Dead)
+        members.any(|member| {
+            member.name == node && matches!(member.state, MemberState::Alive | MemberState::Suspect)
+        })
     };
     // A client without a backend may be connecting to this one.
     let is_whole = !list.truncated

@@ -76,12 +76,16 @@ impl OwnConnectionCounts {
     }
 }
 
-/// The connection counts of each other member that runs, by its name.
+/// The connection counts of each other member that runs or is stopping, by its name.
 pub fn of_running_members<'a>(
     gossip: &Directory,
     cluster: &'a ClusterObservation,
 ) -> BTreeMap<&'a str, ConnectionCounts> {
-    let published = cluster.running_members().filter_map(|member| {
+    let members = cluster
+        .members
+        .iter()
+        .filter(|one| one.may_have_connections);
+    let published = members.filter_map(|member| {
         let entry = gossip.members.get(member.name())?;
         Some((member.name(), parse_connection_counts(&entry.values)))
     });

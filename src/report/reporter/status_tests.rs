@@ -577,6 +577,19 @@ fn a_backend_that_fails_its_check_is_a_note_only_with_another_role_while_another
 }
 
 #[test]
+fn a_command_that_reports_no_reply_shows_no_other_role() {
+    for (status, kind) in [(123, "backend_unavailable"), (124, "backend_down")] {
+        let check = "check = { type = 'exec', command = ['/bin/true'], tests_role = true }";
+        let with_check = format!("path_check = false\n{check}");
+        let mut pair = Pair::with(&[("path_check = false", &with_check)]);
+        let failure =
+            chinthe_core::CommandFailure::Status(status, chinthe_core::LastLines::default());
+        pair.check(1, Some(&CheckFailure::Command(failure)));
+        assert_eq!(pair.kinds(), [kind]);
+    }
+}
+
+#[test]
 fn an_observation_shares_the_backends_of_the_one_before_until_anything_about_them_changes() {
     type Change = fn(&mut Pair);
     let changes: [(&str, Change); 7] = [

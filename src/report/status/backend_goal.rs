@@ -16,6 +16,8 @@ use chinthe_core::{AdminState, MemberState, Verdict};
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a command waits for a backend to come up.
 const RISE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long it waits for one that the status lacks.
+const APPEARANCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The connections of all nodes to a backend, or to one of its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -56,6 +58,12 @@ impl Usage {
             .members
             .iter()
             .filter(|one| one.state != MemberState::Dead);
+        if running.clone().count() < self.unreachable.len() {
+            return Err(Failure::new(
+                format!("most nodes are unreachable, and may still send clients to `{name}`"),
+                "give the command on another node; if those nodes are off, leave out `--wait`",
+            ));
+        }
         match running.find(|member| self.unreachable.contains(&member.name)) {
             Some(member) => Err(Failure::new(
                 format!(
@@ -91,6 +99,17 @@ impl<'a> Rise<'a> {
     /// Whether the server is up for the nodes that get clients. Fails if that can't be expected any more.
     pub fn is_over(&mut self, status: &Status, waited: Duration) -> Result<bool, Failure> {
         let name = self.name;
+        if in_service(status, name).next().is_none() {
+            // An added address appears when the health checks have got it.
+            return (waited < APPEARANCE_TIMEOUT)
+                .then_some(false)
+                .ok_or_else(|| {
+                    Failure::new(
+                        format!("there is no `{name}` any more"),
+                        "`chinthe events` shows when it was removed or forgotten",
+                    )
+                });
+        }
         if in_service(status, name).any(|is_ready| !is_ready) {
             return Err(stays_out(name));
         }

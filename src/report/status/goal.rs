@@ -105,12 +105,14 @@ fn blocked_messages_to(status: &Status, node: &str) -> Option<String> {
 }
 
 fn delay_of_move(vip: &Vip, node: &str) -> Option<Delay> {
+    let mut others = vip.candidates.iter().filter(|other| other.node != node);
+    let is_moved_elsewhere = others.any(is_destination);
     let (is_blocked, cause) = match candidate(vip, node) {
         None => (
             true,
             "it does not run, or its configuration has no such VIP",
         ),
-        Some(target) => (!target.eligible, reason(target)),
+        Some(target) => (!target.eligible || is_moved_elsewhere, reason(target)),
     };
     (vip.holder.as_deref() != Some(node)).then(|| Delay {
         is_blocked,
@@ -118,16 +120,14 @@ fn delay_of_move(vip: &Vip, node: &str) -> Option<Delay> {
     })
 }
 
+fn is_destination(node: &Candidate) -> bool {
+    let explanation = node.explanation.as_ref();
+    node.eligible && explanation.is_some_and(|known| known.is_destination)
+}
+
 fn delay_of_home(vip: &Vip) -> Option<Delay> {
     // The destination keeps its higher priority until the command has reached it.
-    let is_raised = |node: &&Candidate| {
-        node.eligible
-            && node
-                .explanation
-                .as_ref()
-                .is_some_and(|known| known.is_destination)
-    };
-    if let Some(destination) = vip.candidates.iter().find(is_raised) {
+    if let Some(destination) = vip.candidates.iter().find(|node| is_destination(node)) {
         return Some(Delay {
             is_blocked: false,
             text: format!("`{}` has not received the command", destination.node),
@@ -222,7 +222,8 @@ mod tests {
     use crate::status::{Explanation, Problem};
 
     /// One word for each VIP, with one letter for `ha1` and one for `ha2`, which has the lower
-    /// priority: `H` holds, `c` is a candidate, `t` takes over in a moment, `-` can't hold the VIP.
+    /// priority: `H` holds, `c` is a candidate, `t` takes over in a moment, `-` can't hold the VIP,
+    /// and `d` is the destination of a move.
     /// The VIPs `v1` and `v2` are a group.
     fn status(vips: &str) -> Status {
         let vip = |(number, roles): (u8, &str)| {
@@ -230,9 +231,10 @@ mod tests {
                 node: format!("ha{node}"),
                 effective_priority: 100 - node,
                 eligible: role != '-',
-                explanation: (role == 't').then(|| Explanation {
+                explanation: "td".contains(role).then(|| Explanation {
                     reason: "it takes over in a moment".into(),
                     takes_over: true,
+                    is_destination: role == 'd',
                     ..Explanation::default()
                 }),
                 ..Candidate::default()
@@ -293,6 +295,8 @@ mod tests {
             (&moved, "Hc Hc Hc", "Hc cH Hc", "waits"),
             (&moved, "Hc Hc Hc", "cH cc Hc", "waits"),
             (&moved, "Hc Hc Hc", "cH cH Hc", "done"),
+            (&moved, "Hc Hc", "Hd Hd", "waits"),
+            (&moved, "Hc Hc", "dc dc", "blocked"),
             (&moved, "H- H-", "H- H-", "blocked"),
             (&moved, "H H", "H H", "blocked"),
             (&home, "cH cH", "Hc tH", "waits"),

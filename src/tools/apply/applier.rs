@@ -204,6 +204,7 @@ impl Applier {
             runs_its_file: installed.is_some_and(|installed| baseline.is_running_config(installed)),
             node: baseline.node,
             digest: baseline.digest,
+            newer_file_on: baseline.newer_file_on,
             expected: baseline.expected,
         });
         if daemon.is_none() && self.daemon.accepts_connections() {

@@ -88,10 +88,16 @@ fn read_own_file(path: &Path, login: &mut Login) -> Result<String, ErrorReport> 
         text: String::new(),
     };
     let description = Node::open(Target::this_machine(), login, &opening)?.close();
-    if !description
-        .daemon
-        .is_some_and(|daemon| daemon.runs_its_file)
-    {
+    let daemon = description.daemon.filter(|daemon| daemon.runs_its_file);
+    if let Some(other) = daemon.as_ref().and_then(|one| one.newer_file_on.as_ref()) {
+        let other = other.escape_debug();
+        return Err(Failure::new(
+            format!("this node's file is older than that of `{other}`, so an edit of it would undo later changes"),
+            format!("run `chinthe edit` on `{other}`, or `{}` there to bring this node up to date", config::APPLY_COMMAND),
+        )
+        .into());
+    }
+    if daemon.is_none() {
         print(&format!(
             "note: no daemon runs with `{}` as it is now, so the list of changes can have more than your edits\n",
             path.display()

@@ -81,6 +81,8 @@ pub(super) struct Daemon {
     pub(super) digest: String,
     /// The node's file has that configuration.
     pub(super) runs_its_file: bool,
+    #[serde(default)]
+    pub(super) newer_file_on: Option<String>,
     pub(super) expected: BTreeMap<String, ExpectedNode>,
 }
 

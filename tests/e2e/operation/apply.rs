@@ -29,6 +29,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(the_password_is_asked_once_and_reaches_only_named_or_confirmed_machines),
     test_fn!(a_lying_daemon_gets_no_text_written_and_no_other_cluster_changed),
     test_fn!(edit_offers_the_editor_again_keeps_the_text_and_undoes_no_other_change),
+    test_fn!(edit_does_not_start_on_a_node_that_has_missed_a_change).long(),
     test_fn!(a_refused_edit_in_place_is_a_problem_and_a_cluster_can_be_renamed).long(),
     test_fn!(a_refusal_names_the_nodes_that_would_use_the_file_after_a_restart).long(),
     test_fn!(a_lost_connection_restores_the_files_and_only_an_absent_node_can_be_left_out).long(),
@@ -108,6 +109,20 @@ fn take(path: &str) -> String {
     let text = fs::read_to_string(path).unwrap_or_default();
     let _ = fs::write(path, "");
     text
+}
+
+fn edit_does_not_start_on_a_node_that_has_missed_a_change(sandbox: Sandbox) -> Outcome {
+    let cluster = start(cluster::default_cluster(sandbox))?;
+    let (lab, ha1, ha2) = (&cluster.lab, cluster.node("ha1")?, cluster.node("ha2")?);
+    fs::write(ha2.config(), with_weight(&file(ha2)?, 5))?;
+    ha2.command().arg("reload").succeed()?;
+    lab.wait_for("the older file", WAIT_TIMEOUT, || {
+        (ha1.get("/api/v1/status")).is_ok_and(|text| text.contains("`ha1` has the older file"))
+    })?;
+    let mut edit = on_ha1(lab, &["setsid", "--wait"], &["edit"])?;
+    let printed = edit.env("EDITOR", "true").exit_with(&[1])?;
+    assert_has(&printed, "older than that of `ha2`");
+    Ok(())
 }
 
 fn apply_changes_all_nodes_or_none_and_runs_a_new_check_once(sandbox: Sandbox) -> Outcome {

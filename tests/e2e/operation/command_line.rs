@@ -20,6 +20,10 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(only_a_terminal_gets_colour_and_lines_of_its_width).long(),
     test_fn!(watch_outlives_a_restart_and_since_omits_older_events).long(),
     test_fn!(the_drain_of_a_backend_waits_for_the_connections_of_another_node).long(),
+    test_fn!(the_drain_of_a_backend_waits_for_a_stopping_node)
+        .long()
+        .rewrites_packets(),
+    test_fn!(a_wait_fails_on_a_node_that_is_cut_off_and_for_a_backend_that_is_gone).long(),
     test_fn!(each_command_has_completions_a_manual_page_and_help_in_80_columns),
     test_fn!(the_schema_accepts_the_examples_and_finds_mistakes),
     test_fn!(outside the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits)
@@ -144,6 +148,54 @@ fn the_drain_of_a_backend_waits_for_the_connections_of_another_node(sandbox: San
         Some("open connections to myweb/web1: 0")
     );
     assert!(second.wait()?.success());
+    Ok(())
+}
+
+fn the_drain_of_a_backend_waits_for_a_stopping_node(sandbox: Sandbox) -> Outcome {
+    let cluster = cluster::start(sandbox)?;
+    let (ha1, ha2) = (cluster.node("ha1")?, cluster.node("ha2")?);
+    cluster.await_all("the start", cluster::is_ready)?;
+    let mut client = TcpStream::connect(TARGET)?;
+    client.write_all(b"GET")?;
+    ha1.terminate()?;
+    (cluster.lab).wait_for("the move", WAIT_TIMEOUT, || cluster::has_vip(ha2.machine()))?;
+    let listed = ha2
+        .command()
+        .args(["connections", "--node", "ha1"])
+        .succeed()?;
+    let backend = if listed.contains("web1") {
+        "myweb/web1"
+    } else {
+        "myweb/web2"
+    };
+    let drain = ["drain", backend, "--wait", "--force", "--for", "5s"];
+    let printed = ha2.command().args(drain).exit_with(&[1])?;
+    assert!(printed.contains("is no longer drained"), "{printed}");
+    Ok(())
+}
+
+fn a_wait_fails_on_a_node_that_is_cut_off_and_for_a_backend_that_is_gone(
+    sandbox: Sandbox,
+) -> Outcome {
+    let cluster = cluster::Cluster::of(cluster::default_cluster(sandbox).nodes(3))?;
+    let ha3 = cluster.node("ha3")?;
+    cluster.await_all("all nodes", |node| {
+        cluster::is_ready(node) && cluster::members(node).len() == 3
+    })?;
+    ha3.machine().unplug()?;
+    cluster.lab.wait_for("the loss", WAIT_TIMEOUT, || {
+        (ha3.get("/api/v1/usage?backend=myweb/web1"))
+            .is_ok_and(|usage| usage.contains("ha1") && usage.contains("ha2"))
+    })?;
+    let drain = ["drain", "myweb/web1", "--wait", "--force"];
+    let printed = ha3.command().args(drain).exit_with(&[1])?;
+    assert!(printed.contains("most nodes are unreachable"), "{printed}");
+
+    let file = fs::read_to_string(ha3.config())?;
+    fs::write(ha3.config(), file.with("service.0.backend.0.name", "other"))?;
+    ha3.command().args(["reload", "--force"]).succeed()?;
+    let printed = (ha3.command().args(["ready", "myweb/web1", "--wait"])).exit_with(&[1])?;
+    assert!(printed.contains("no `myweb/web1` any more"), "{printed}");
     Ok(())
 }
 

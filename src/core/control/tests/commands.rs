@@ -12,7 +12,7 @@ fn node() -> TestNode {
     TestNode::holding(settings(100, &["a", "b"], &[]))
 }
 
-fn in_web(backend: &str) -> OverrideTarget {
+pub(super) fn in_web(backend: &str) -> OverrideTarget {
     OverrideTarget::Backend {
         service: "web".into(),
         backend: backend.into(),
@@ -25,7 +25,11 @@ fn everywhere(backend: &str) -> OverrideTarget {
     }
 }
 
-fn command(label: &str, target: OverrideTarget, value: OverrideValue) -> OverrideCommand {
+pub(super) fn command(
+    label: &str,
+    target: OverrideTarget,
+    value: OverrideValue,
+) -> OverrideCommand {
     let (caller, label) = (Caller::Socket, label.into());
     OverrideCommand::new(target, value, Owner { caller, label })
 }
@@ -51,7 +55,7 @@ impl OverrideCommand {
 }
 
 impl TestNode {
-    fn give(&mut self, command: &OverrideCommand) -> Result<(), CommandRefusal> {
+    pub(super) fn give(&mut self, command: &OverrideCommand) -> Result<(), CommandRefusal> {
         for (target, entry) in self.core.plan_command(command, self.now, 1)? {
             self.handle(Input::Command { target, entry });
         }
@@ -219,6 +223,16 @@ fn a_command_needs_force_to_take_the_last_usable_server_of_several() {
 }
 
 #[test]
+fn a_silent_server_does_not_count_among_those_that_a_command_leaves() {
+    let mut node = node();
+    let hung = &node.core.services()[0].backends()[1];
+    let hung = crate::EndpointId::new(hung.endpoints()[0].address().unwrap(), hung.id());
+    node.core.set_silent([hung].into());
+    assert!(node.give(&state("ci", in_web("a"), Drain)).is_err());
+    assert_eq!(node.give(&state("ci", in_web("b"), Drain)), Ok(()));
+}
+
+#[test]
 fn min_backends_is_the_number_of_servers_that_commands_leave() {
     let all = ["a", "b", "c"];
     for (names, min_backends, accepted) in [
@@ -280,6 +294,22 @@ fn a_changed_weight_in_the_file_ends_the_override_of_that_weight_for_good() {
             assert_eq!(weight(&node), 9);
             new_file(&mut node, file_with(|_| ()));
             assert_eq!((weight(&node), node.state_of_a()), (configured, Drain));
+        }
+    }
+}
+
+#[test]
+fn a_node_that_catches_up_with_the_file_ends_no_weight_that_was_set_since() {
+    for new_file in NEW_FILE {
+        let ahead = TestNode::holding(file_with(|a| a.weight = 9));
+        let (mut node, weight) = (node(), OverrideValue::Weight(Some(0)));
+        let rows = (ahead.core).plan_command(&command("ci", in_web("a"), weight), ahead.now, 1);
+        for (target, entry) in rows.unwrap() {
+            node.handle(Input::Override { target, entry });
+        }
+        for (configured, expected) in [(9, 0), (7, 7)] {
+            new_file(&mut node, file_with(|a| a.weight = configured));
+            assert_eq!(node.core.services()[0].backends()[0].weight(), expected);
         }
     }
 }

@@ -101,6 +101,17 @@ const fn shortest_prefix(network: IpNet) -> u8 {
     }
 }
 
+/// The configured weight of the backends that `target` names, if they have the same.
+fn weight_in_file(target: &OverrideTarget, settings: &Settings) -> Option<u16> {
+    let mut weights = settings.services.iter().flat_map(|service| {
+        let backends = service.backends.iter();
+        let named = backends.filter(|backend| target.names_backend(&service.name, &backend.name));
+        named.map(|backend| backend.weight)
+    });
+    let first = weights.next()?;
+    weights.all(|weight| weight == first).then_some(first)
+}
+
 impl OverrideCommand {
     /// A command without an end, an author or a reason.
     pub fn new(target: OverrideTarget, value: OverrideValue, owner: Owner) -> Self {
@@ -203,6 +214,9 @@ impl OverrideCommand {
                 reason: self.reason.clone(),
                 close_after: (self.close_after)
                     .filter(|_| matches!(value, OverrideValue::State(_))),
+                weight_in_file: (matches!(value, OverrideValue::Weight(Some(_))))
+                    .then(|| weight_in_file(target, settings))
+                    .flatten(),
                 ..entry
             };
             (target.clone(), entry)

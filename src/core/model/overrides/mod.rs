@@ -305,6 +305,10 @@ pub struct Override {
     /// For the drain or maintenance of a backend: the time after which its connections are closed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub close_after: Option<Duration>,
+    /// For the weight of a backend: its weight in the file of the node that took the command. A node
+    /// whose file changes to this one only catches up, which doesn't end the override.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub weight_in_file: Option<u16>,
 }
 
 impl Override {
@@ -320,6 +324,7 @@ impl Override {
             author: String::new(),
             reason: String::new(),
             close_after: None,
+            weight_in_file: None,
         }
     }
 

@@ -190,7 +190,7 @@ impl Connection {
                 Keepalive::Off
             },
             exchange: moved.exchange,
-            reply: moved.reply,
+            reply: moved.reply.after_upgrade(),
         };
         let Some(stage) = connection.import_stage(moved.stage, permit, slot, attachments, context)
         else {
@@ -301,13 +301,9 @@ impl Connection {
                 context.has_retrying_clients = true;
                 Stage::AwaitingVerdict { retry_at, delays }
             }
-            MovedStage::Relaying(relay) => Stage::Relaying(Relay::import(
-                &relay,
-                self.reply,
-                permit,
-                attachments,
-                context,
-            )?),
+            MovedStage::Relaying(relay) => {
+                Stage::Relaying(Relay::import(&relay, permit, attachments, context)?)
+            }
         })
     }
 }

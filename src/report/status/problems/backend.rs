@@ -206,7 +206,7 @@ pub(super) fn describe_unusable(why: Unusable) -> (&'static str, &'static str) {
         ),
         Unusable::Stale => (
             "may be stale",
-            "`chinthe switch SERVICE/BACKEND` makes a stale server the writer, with the data that it has",
+            "repair the writer, or the way to it; if it is lost for good, `chinthe switch SERVICE/BACKEND` makes a stale server the writer, without the later writes",
         ),
         Unusable::NotTried => (
             "was not tried",

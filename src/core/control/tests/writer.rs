@@ -1,0 +1,93 @@
+//! Which former writers are stale, on a node without peers. The simulator has the races between nodes.
+
+use super::commands::{command, in_web};
+use super::*;
+use crate::{BackendClients, WriterInput};
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+
+fn file(balance: Balance, tests_role: bool) -> Settings {
+    let mut file = settings(100, &NAMES, &[]);
+    file.services[0].balance = balance;
+    for (host, backend) in (1..).zip(&mut file.services[0].backends) {
+        backend.address = BackendAddress::Fixed(address(host));
+        backend.tests_role = tests_role;
+    }
+    file
+}
+
+impl TestNode {
+    /// Runs for a while, in which these backends are `up`, and the proxy has clients at the `busy` one.
+    fn run_with_servers(&mut self, up: &[&str], busy: &str) {
+        for _ in 0..30 {
+            for (host, name) in (1..).zip(NAMES) {
+                self.check_address(name, host, up.contains(&name));
+            }
+            for output in std::mem::take(&mut self.outputs) {
+                let reply = match output {
+                    Output::ConfirmPool { service, request } => WriterInput::PoolConfirmed {
+                        service,
+                        request,
+                        connections: 0,
+                    },
+                    Output::CountWriterClients { service } => WriterInput::ClientsCounted {
+                        service,
+                        backends: vec![BackendClients {
+                            backend: backend(busy),
+                            open: 1,
+                            begun: 1,
+                        }],
+                    },
+                    _ => continue,
+                };
+                self.handle(Input::Writer(reply));
+            }
+            let plan = self.core.plan_writer(self.now, 1);
+            for (target, entry) in plan.into_iter().flat_map(|plan| plan.entries) {
+                self.handle(Input::Command { target, entry });
+            }
+            self.run_for(Duration::from_millis(100));
+        }
+    }
+
+    fn writer_and_stale(&self) -> (&str, Vec<&str>) {
+        let service = &self.core.services()[0];
+        let stale = service.backends().iter().filter(|one| one.is_stale());
+        let writer = service.writer().unwrap().name();
+        (writer, stale.map(Backend::name).collect())
+    }
+}
+
+/// A service that ran with these backends `up` and clients at the `busy` one, and now has a writer.
+fn converted(tests_role: bool, up: &[&str], busy: &str) -> TestNode {
+    let mut node = TestNode::holding(settings(100, &NAMES, &[]));
+    node.reload(file(Balance::default(), tests_role));
+    node.run_with_servers(up, busy);
+    node.reload(file(Balance::Single, tests_role));
+    node.run_with_servers(up, busy);
+    node
+}
+
+#[test]
+fn a_server_whose_clients_have_gone_to_a_later_one_is_stale_from_the_first_choice() {
+    let node = converted(false, &["b"], "b");
+    assert_eq!(node.writer_and_stale(), ("b", vec!["a"]));
+    let node = converted(false, &NAMES, "b");
+    assert_eq!(node.writer_and_stale(), ("b", vec![]));
+    let node = converted(true, &["b"], "b");
+    assert_eq!(node.writer_and_stale(), ("b", vec![]), "a is a standby");
+}
+
+#[test]
+fn a_writer_that_an_operator_replaces_is_stale_only_with_a_check_for_the_role() {
+    let maint = command("ci", in_web("a"), OverrideValue::State(AdminState::Maint));
+    let switch = command("ci", in_web("b"), OverrideValue::SWITCH);
+    for replacement in [maint, switch] {
+        for (tests_role, stale) in [(false, vec![]), (true, vec!["a"])] {
+            let mut node = converted(tests_role, &NAMES, "a");
+            node.give(&replacement).unwrap();
+            node.run_with_servers(&NAMES, "b");
+            assert_eq!(node.writer_and_stale(), ("b", stale));
+        }
+    }
+}
