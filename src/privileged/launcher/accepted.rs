@@ -153,10 +153,11 @@ impl AcceptedFile {
         for text in [&mut refusal.digest, &mut refusal.error] {
             *text = text.chars().take(MAX_TEXT).collect();
         }
-        // A later demand for `--force` can quote the first one.
+        // The first demand for `--force` stands. A later one can quote it, and a later refusal for a
+        // passing reason, such as a taken port, would let the next start apply the file.
         let known = self.refusal_of(&refusal.digest);
         if refusal.digest == self.header.digest
-            || known.is_some_and(|known| known.needs_force && refusal.needs_force)
+            || known.is_some_and(|known| known.needs_force)
         {
             return;
         }
@@ -336,6 +337,10 @@ mod tests {
             return;
         };
         directory.open().refuse(refusal("second"));
+        directory.open().refuse(Refusal {
+            needs_force: false,
+            ..refusal("second")
+        });
         directory.open().accept(b"# a comment", "first".into());
         let stored = directory.open();
         assert_eq!(stored.text(), Some(&b"# a comment"[..]));

@@ -207,11 +207,13 @@ impl Summary {
     pub fn result<T>(&self, own: Result<T, ErrorReport>) -> Result<T, ErrorReport> {
         const HINT: &str =
             "the other nodes have reloaded; `chinthe status` shows the configuration of each node";
+        let of_others = || ErrorReport::from_iter(self.errors.clone());
         match own {
-            Err(error) if self.is_for_cluster => Err(error.with_hint(HINT)),
-            Ok(_) if !self.errors.is_empty() => {
-                Err(ErrorReport::from_iter(self.errors.clone()).with_hint(HINT))
+            Err(error) if !self.errors.is_empty() => {
+                Err(error.followed_by(&of_others()).with_hint(HINT))
             }
+            Err(error) if self.is_for_cluster => Err(error.with_hint(HINT)),
+            Ok(_) if !self.errors.is_empty() => Err(of_others().with_hint(HINT)),
             own => own,
         }
     }

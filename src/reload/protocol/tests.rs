@@ -166,6 +166,20 @@ fn a_participant_of_another_version_prevents_even_a_forced_reload() {
 }
 
 #[test]
+fn a_participant_that_has_not_applied_the_files_is_named_also_beside_an_own_error() {
+    let summary = Summary {
+        errors: vec![Failure::without_hint("node `ha2`: taken")],
+        is_for_cluster: true,
+        ..Summary::default()
+    };
+    for own in [Ok(()), Err(Failure::without_hint("taken here").into())] {
+        let error = summary.result(own.clone()).unwrap_err().to_string();
+        assert!(error.contains("`ha2`"), "{error}");
+        assert_eq!(error.contains("taken here"), own.is_err());
+    }
+}
+
+#[test]
 fn only_a_new_binary_starts_in_spite_of_invalid_files() {
     let trial = Err(TrialError::Invalid(Failure::without_hint("wrong").into()));
     let upgrade = |has_new_binary| {
