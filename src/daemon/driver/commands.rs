@@ -38,11 +38,27 @@ impl Driver {
             let verdict = self.predict_reply(request, operator);
             // The send fails only if the admin client has disconnected.
             let _ = waiting.answer.send(verdict);
+        } else if self.do_commands_delay_upgrade() {
+            self.commands.held.push(waiting);
         } else if overrides::new_command(request, operator).needs_turn() {
             self.commands.waiting.push(waiting);
             self.network.view.request_turn(&self.core);
         } else {
             self.answer_override(waiting);
+        }
+    }
+
+    /// Commands that overlap all the time would let the upgrade fail.
+    fn do_commands_delay_upgrade(&self) -> bool {
+        let is_ready = (self.upgrade.as_ref()).is_some_and(|one| one.start.ready.is_some());
+        is_ready && !self.commands.is_empty()
+    }
+
+    /// Carries out the commands that were held for an upgrade, if that has failed or waits for something else.
+    pub(super) fn release_held_commands(&mut self) {
+        let since = clock::now();
+        for held in std::mem::take(&mut self.commands.held) {
+            self.take_command(WaitingCommand { since, ..held });
         }
     }
 

@@ -16,6 +16,9 @@ use chinthe_report::status::peer_from_config_entry;
 /// The admin server's limit of clients bounds their number.
 #[derive(Default)]
 pub(crate) struct PendingCommands {
+    /// Those that have arrived while a new daemon waits for the others to end. If it takes over, they are
+    /// dropped, and their clients repeat them there.
+    pub(super) held: Vec<WaitingCommand>,
     /// Those that wait for the turn, and have had no effect.
     pub(super) waiting: Vec<WaitingCommand>,
     /// Those whose overrides are set.

@@ -170,6 +170,7 @@ impl Driver {
                         let replaced = upgrade::retire_old_daemon(self, successor);
                         return DriverExit::Replaced(Box::new(replaced));
                     }
+                    self.release_held_commands();
                 }
                 RoundStep::CloseListeners => self.services.proxy.close_listeners(),
                 RoundStep::LeaveGossip => {

@@ -156,9 +156,7 @@ impl AcceptedFile {
         // The first demand for `--force` stands. A later one can quote it, and a later refusal for a
         // passing reason, such as a taken port, would let the next start apply the file.
         let known = self.refusal_of(&refusal.digest);
-        if refusal.digest == self.header.digest
-            || known.is_some_and(|known| known.needs_force)
-        {
+        if refusal.digest == self.header.digest || known.is_some_and(|known| known.needs_force) {
             return;
         }
         let refusals = &mut self.header.refusals;

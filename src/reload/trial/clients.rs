@@ -726,7 +726,7 @@ mod tests {
         let running = changed("#end", default);
         let renamed = running.replace("'www'", "'site'");
         assert_eq!(refusal(&running, &renamed), None);
-        let error = refusal(&running, &renamed.replace("#apps", "enabled = false")).unwrap();
+        let error = refusal(&running, &renamed.replace("*.a.org", "*.a.ogr")).unwrap();
         assert!(error.contains("of `apps` to `site`"), "{error}");
     }
 

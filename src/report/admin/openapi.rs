@@ -86,10 +86,8 @@ fn describe_reading(api: &mut Description) {
         "backend",
         "Only this `SERVICE/BACKEND`, and a usable backend beside it. It has no `last_minute`.",
     )
-    .optional(
-        "service",
-        "Only this service, its VIPs and their problems. An unknown name gets the status 404.",
-    );
+    .optional("service", "Only this service, its VIPs and their problems.")
+    .errors(&[UNKNOWN_NAME]);
     api.get::<History>(
         "/api/v1/history",
         "history",

@@ -104,12 +104,12 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
         .map(|row| row.split_whitespace().collect::<Vec<_>>().join(" "))
         .map(|row| row.replace(" user 0 over the socket -", ""))
         .collect();
-    let moved = format!("vi_1 moved to ha2 {until:.0} ha3");
+    let moved = format!("vi_1 moved to ha2 {until:.0} - ha3");
     assert_eq!(
         rows,
         [
-            "node ha1 maint no end ha3",
-            "node ha3 drain no end ha3",
+            "node ha1 maint no end socket ha3",
+            "node ha3 drain no end socket ha3",
             &moved
         ]
     );

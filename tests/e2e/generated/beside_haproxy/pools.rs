@@ -1,5 +1,5 @@
 //! A generated backend has `server` and `server-template` lines with weights, `hold`, or
-//! `stick on dst`. If `import` exits with 0, each server gets as many clients through chinthe as
+//! `stick on dst`. Unless `import` reports a difference, each server gets as many clients through chinthe as
 //! through haproxy: at first, while one of them is stopped, and after its return.
 
 use std::collections::BTreeMap;
@@ -45,6 +45,9 @@ struct File {
     weights: BTreeMap<Ipv4Addr, usize>,
     /// Whether it has something that chinthe can't express, so that `import` has to exit with 1.
     is_inexact: bool,
+    /// `import` exits with 1 for `stick on dst`, because a change of the writer closes connections. New
+    /// clients have to get the same server all the same.
+    is_sticky: bool,
 }
 
 impl File {
@@ -62,6 +65,7 @@ impl File {
             records: Vec::new(),
             weights: BTreeMap::new(),
             is_inexact: false,
+            is_sticky,
         };
         if is_sticky {
             file.text += "  stick-table type ip size 10\n  stick on dst\n";
@@ -156,8 +160,12 @@ impl Pair<'_> {
             let status = self.chinthe.status().unwrap_or_default();
             let backends = status["services"][0]["backends"].as_array();
             let backends = backends.into_iter().flatten();
+            let servers = backends.flat_map(|backend| match backend["endpoints"].as_array() {
+                Some(addresses) => addresses.as_slice(),
+                None => std::slice::from_ref(backend),
+            });
             table.matches(",UP,").count() == running
-                && backends.filter(|it| it["health"] == "up").count() == running
+                && servers.filter(|it| it["health"] == "up").count() == running
         })?;
         let clients = ROUNDS * self.file.weights.values().sum::<usize>();
         let expected = count_clients(self.haproxy, clients)?;
@@ -188,7 +196,7 @@ fn each_server_gets_the_clients_that_haproxy_gives_it(sandbox: Sandbox, seed: u6
     let imported = import.args(["import", "--haproxy"]).arg(&path).output()?;
     assert_eq!(
         imported.status.code(),
-        Some(file.is_inexact.into()),
+        Some((file.is_inexact || file.is_sticky).into()),
         "{}",
         String::from_utf8_lossy(&imported.stderr)
     );
