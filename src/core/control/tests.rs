@@ -126,6 +126,16 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
     }
 }
 
+/// The file in which the service is disabled. It has this backend.
+fn disabled(backend: &str) -> Settings {
+    let mut file = settings(100, &[], &[]);
+    file.services.clear();
+    file.vips[0].services.clear();
+    file.vips[0].track.clear();
+    file.disabled_backends = vec![("web".into(), backend.into())];
+    file
+}
+
 /// A node without peers, whose guard does at once what it is asked to do.
 struct TestNode {
     core: Core,
@@ -217,6 +227,13 @@ impl TestNode {
             self.core.decide(self.now);
             self.carry_out_outputs();
         }
+    }
+
+    /// Jumps beyond the time for which the cluster keeps the rows of a removed backend.
+    fn pass_two_hours(&mut self) {
+        self.run_for(Duration::from_secs(1));
+        self.now = self.now + Duration::from_secs(2 * 3600);
+        self.run_for(Duration::from_secs(5));
     }
 
     fn check_backend(&mut self, name: &str, success: bool) {

@@ -95,3 +95,29 @@ impl Queries {
         is_due
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_interval_means_quiet_only_for_a_backup_without_clients_that_stays() {
+        let is_quiet = |change: fn(&mut Advertisement)| {
+            let mut advertisement = Advertisement {
+                interval: QUIET_INTERVAL,
+                vips: vec![VipAdvertisement {
+                    state: VipState::Backup,
+                    ..VipAdvertisement::default()
+                }],
+                ..Advertisement::default()
+            };
+            change(&mut advertisement);
+            is_sender_quiet(&advertisement)
+        };
+        assert!(is_quiet(|_| ()));
+        assert!(!is_quiet(|sent| sent.leaving = true));
+        assert!(!is_quiet(|sent| sent.vips[0].state = VipState::Active));
+        assert!(!is_quiet(|sent| sent.vips[0].claims = true));
+        assert!(!is_quiet(|sent| sent.vips[0].in_ring = true));
+    }
+}

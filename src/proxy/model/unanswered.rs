@@ -123,4 +123,13 @@ mod tests {
             assert_eq!((0..1000).filter(is_sample).count(), expected, "{gap} ms");
         }
     }
+
+    #[test]
+    fn a_server_replies_only_after_its_first_byte_and_until_ten_clients_have_got_none() {
+        let streak = SharedUnansweredStreak::default();
+        assert!(!streak.replies());
+        streak.end();
+        (0..DOUBTFUL_STREAK).for_each(|_| streak.add_one());
+        assert!(!streak.replies());
+    }
 }

@@ -263,3 +263,17 @@ fn a_file_that_was_refused_before_the_start_needs_force_also_without_clients() {
     );
     assert_eq!([reload(true), reload(false)], [None, None]);
 }
+
+#[test]
+fn the_summary_names_the_nodes_that_are_left_out_and_no_participant() {
+    let trial = Ok(tried("", ""));
+    let checked = Ok(Answer::Checked(trial.clone().unwrap().1.checked));
+    for without in [&[][..], &["ha2"]] {
+        let Conclusion::Apply(_, summary) =
+            run((cluster(without, false), true), false, &trial, &checked)
+        else {
+            panic!("the file is refused");
+        };
+        assert_eq!(summary.left_out, without);
+    }
+}

@@ -761,4 +761,29 @@ mod tests {
         assert_eq!(change("0.0.0.0:5432", "192.0.2.69:5432"), (true, true));
         assert_eq!(change("'192.0.2.69'", "'192.0.2.96'"), (true, true));
     }
+
+    #[test]
+    fn a_loss_excuses_only_its_own_service_at_its_own_address() {
+        let (db, mail) = (service_id("db"), service_id("mail"));
+        let [at, elsewhere] = [69, 70].map(|host| SocketAddr::from(([192, 0, 2, host], 25)));
+        let losses = LastLosses {
+            listeners: [(db, at)].into(),
+            proxies: [(db, at.ip().into())].into(),
+        };
+        for (service, address, is_lost) in
+            [(db, at, true), (mail, at, false), (db, elsewhere, false)]
+        {
+            assert_eq!(losses.has_listener(service, address), is_lost);
+            assert_eq!(losses.has_proxy(service, address.ip()), is_lost);
+        }
+    }
+
+    #[test]
+    fn the_kernel_takes_no_client_of_an_address_that_is_no_vip() {
+        let mut direct = client("10.0.0.4", 5432, None);
+        direct.frontend = ([192, 0, 2, 21], 5432).into();
+        let file = changed("#db", "forward = 'kernel'");
+        let cutoff = forecast(vec![direct], FILE, &file).cutoff.unwrap();
+        assert!(cutoff.message.contains("removes 192.0.2.21:5432"));
+    }
 }

@@ -534,4 +534,29 @@ mod tests {
             assert_eq!(bearer(other), None);
         }
     }
+
+    #[test]
+    fn a_token_learns_the_rights_that_its_listener_allows_and_why_one_does_not_suffice() {
+        let token = Token {
+            name: Some("ci".into()),
+            rights: Rights {
+                may: vec![Right::Read, Right::Block],
+                services: vec!["web".into()],
+            },
+            ..Token::with_all_rights(TOKEN)
+        };
+        let bearer = format!("Bearer {TOKEN}").parse().unwrap();
+        let headers = HeaderMap::from_iter([(header::AUTHORIZATION, bearer)]);
+        let visitor = |level| {
+            let listener = (Transport::Socket(None), ListenerLimit::UpTo(level));
+            Visitor::identify(&headers, listener, level, std::slice::from_ref(&token)).unwrap()
+        };
+        assert_eq!(visitor(Access::Read).permissions().may, ["read"]);
+        let writer = visitor(Access::Write);
+        assert_eq!(writer.permissions().may, ["read", "block"]);
+        assert_eq!(writer.permissions().services, ["web"]);
+        let refusal = |right| writer.require(right, Some("db")).unwrap_err().1;
+        assert!(refusal(Right::Block).ends_with("`block` for the service `db`"));
+        assert!(refusal(Right::Backends).ends_with("`backends`"));
+    }
 }

@@ -253,4 +253,15 @@ mod tests {
         history.advance([(WEB, 0)].into_iter(), now + HISTORY_LENGTH + STEP);
         assert!(history.services[&WEB.0].is_empty());
     }
+
+    #[test]
+    fn the_times_of_a_sample_count_once_in_the_step_of_its_end() {
+        let (mut history, start) = after(0);
+        let times = ReplyTimes::from_iter([Duration::from_millis(20)]);
+        let traffic = ServiceTraffic([1, 0, 0, 0], times);
+        history.add(WEB.0, &traffic, STEP, start + STEP + STEP / 2);
+        let shown = history.of_service(WEB, start + STEP * 3, Timestamp::UNIX_EPOCH);
+        let medians = &shown.first_byte_median_microseconds;
+        assert!(medians[0].is_none() && medians[1].is_some());
+    }
 }

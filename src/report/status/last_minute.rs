@@ -305,4 +305,30 @@ mod tests {
         assert_eq!(web1(&[&node]), None);
         assert!(node.recent.steps.is_empty());
     }
+
+    #[test]
+    fn a_sample_has_only_the_services_with_traffic() {
+        let service = |name| {
+            format!(
+                "[[service]]\nname = '{name}'\nlisten = ['0.0.0.0:{}']\n\
+                 backend = [{{ name = 'web1', address = '192.0.2.1:80' }}]\n",
+                str::len(name)
+            )
+        };
+        let file = format!(
+            "[cluster]\nname = 'a'\nseeds = []\n{}{}",
+            service("myweb"),
+            service("db")
+        );
+        let (config, _) = chinthe_config::parse(&file, "test").unwrap();
+        let mut node = Node::default();
+        node.serve(1, None);
+        let sample = node.recent.take_sample(&config.services);
+        assert!(
+            sample
+                .iter()
+                .map(|(id, _)| *id)
+                .eq([config.services[0].id.0])
+        );
+    }
 }

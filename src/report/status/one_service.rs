@@ -102,4 +102,34 @@ mod tests {
         let foreign = [of_backend("db"), of_vip("vi_2"), lost];
         assert_eq!(foreign.map(is_degraded), [false; 3]);
     }
+
+    #[test]
+    fn a_service_keeps_only_its_outage_its_tracked_checks_and_the_overrides_that_concern_it() {
+        use crate::status::{Outage, Track};
+        use serde_json::{from_value, json};
+
+        let mut status = pair();
+        let mut other = status.vips[0].clone();
+        other.name = "vi_2".into();
+        status.vips.push(other);
+        let outages = ["myweb", "db"].map(|name| (name.into(), Outage::NoBackend));
+        status.vips[0].service_outages = outages.into();
+        status.vips[0].tracks = vec![Track {
+            kind: "check".into(),
+            name: "disk".into(),
+            ..Track::default()
+        }];
+        let check = |name| from_value(json!({ "name": name, "health": "up" })).unwrap();
+        status.checks = ["disk", "bgp"].map(check).into();
+        let entry = |target| {
+            from_value(json!({ "target": target, "setting": "drain", "by": "ha1" })).unwrap()
+        };
+        status.overrides = ["vi_1", "vi_2", "node ha2"].map(entry).into();
+
+        status.narrow_to_service("myweb", &["vi_1"]);
+        assert!(status.vips[0].service_outages.keys().eq(["myweb"]));
+        assert!(status.checks.iter().map(|one| &one.name).eq(["disk"]));
+        let targets = status.overrides.iter().map(|one| &one.target);
+        assert!(targets.eq(["vi_1", "node ha2"]));
+    }
 }

@@ -65,3 +65,49 @@ fn one_half_of_a_split_cluster_forgets_no_server() {
     node.receive_from(2, 2, |_| {});
     assert_eq!(node.count_servers_after(30, &[1]), 2);
 }
+
+#[test]
+fn an_added_server_is_down_until_its_check_unless_no_other_one_is_up_or_down() {
+    for (up, expected) in [
+        (Some(&[1][..]), Verdict::Down),
+        (Some(&[][..]), Verdict::Down),
+        (None, Verdict::Unknown),
+    ] {
+        let mut node = node();
+        up.map(|up| node.count_servers_after(3, up));
+        let add = command("ci", server(3), OverrideValue::Registered(true));
+        node.give(&add).unwrap();
+        let pool = &node.core.services()[0].backends()[0];
+        assert_eq!(pool.endpoints()[2].verdict(), expected, "{up:?}");
+    }
+}
+
+#[test]
+fn a_group_that_has_lost_its_addresses_no_longer_awaits_its_first_one() {
+    let mut node = node();
+    for host in [1, 2] {
+        let remove = command("ci", server(host), OverrideValue::Registered(false));
+        node.give(&remove).unwrap();
+    }
+    let pool = &node.core.services()[0].backends()[0];
+    assert!(pool.is_group() && pool.endpoints().is_empty() && !pool.awaits_first_address());
+}
+
+#[test]
+fn a_disabled_service_keeps_its_servers_and_a_listed_address_its_maintenance() {
+    let mut node = node();
+    node.reload(disabled("pool"));
+    node.pass_two_hours();
+    assert_eq!(node.core.overrides().registered("web", "pool").count(), 2);
+
+    let mut file = settings(100, &["pool"], &[]);
+    let mut node = TestNode::holding(file.clone());
+    file.services[0].backends[0].address = BackendAddress::List([address(1), address(2)].into());
+    node.reload(file);
+    let maint = OverrideValue::State(AdminState::Maint);
+    node.give(&command("ci", server(2), maint).forced())
+        .unwrap();
+    node.pass_two_hours();
+    let rows = node.core.overrides().iter();
+    assert_eq!(rows.filter(|(_, row)| row.value == maint).count(), 1);
+}

@@ -48,7 +48,7 @@ impl OverrideCommand {
         self
     }
 
-    fn forced(mut self) -> Self {
+    pub(super) fn forced(mut self) -> Self {
         self.force = true;
         self
     }

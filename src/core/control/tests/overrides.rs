@@ -62,3 +62,12 @@ fn the_end_of_a_timed_override_is_reported_once_and_only_if_it_was_in_force_here
     node.run_for(Duration::from_secs(1));
     assert_eq!(node.count_expiries(), 1);
 }
+
+#[test]
+fn a_row_that_replaces_another_one_counts_as_a_new_command() {
+    let mut node = node();
+    node.command(100, None);
+    let second = node.command(200, None);
+    let is_reported = |output: &Output| matches!(output, Output::OverridesChanged { command } if *command == Some(second));
+    assert!(node.outputs.iter().any(is_reported));
+}

@@ -19,6 +19,12 @@ fn file(balance: Balance, tests_role: bool) -> Settings {
 impl TestNode {
     /// Runs for a while, in which these backends are `up`, and the proxy has clients at the `busy` one.
     fn run_with_servers(&mut self, up: &[&str], busy: &str) {
+        self.count_changes_of_writer(up, busy, 0);
+    }
+
+    /// The same with a proxy that has `closed` so many connections for a choice.
+    fn count_changes_of_writer(&mut self, up: &[&str], busy: &str, closed: u64) -> usize {
+        let mut changes = 0;
         for _ in 0..30 {
             for (host, name) in (1..).zip(NAMES) {
                 self.check_address(name, host, up.contains(&name));
@@ -28,7 +34,7 @@ impl TestNode {
                     Output::ConfirmPool { service, request } => WriterInput::PoolConfirmed {
                         service,
                         request,
-                        connections: 0,
+                        connections: closed,
                     },
                     Output::CountWriterClients { service } => WriterInput::ClientsCounted {
                         service,
@@ -38,7 +44,10 @@ impl TestNode {
                             begun: 1,
                         }],
                     },
-                    _ => continue,
+                    other => {
+                        changes += usize::from(matches!(other, Output::WriterChanged(_)));
+                        continue;
+                    }
                 };
                 self.handle(Input::Writer(reply));
             }
@@ -48,6 +57,7 @@ impl TestNode {
             }
             self.run_for(Duration::from_millis(100));
         }
+        changes
     }
 
     fn writer_and_stale(&self) -> (&str, Vec<&str>) {
@@ -89,5 +99,60 @@ fn a_writer_that_an_operator_replaces_is_stale_only_with_a_check_for_the_role() 
             node.run_with_servers(&NAMES, "b");
             assert_eq!(node.writer_and_stale(), ("b", stale));
         }
+    }
+}
+
+#[test]
+fn the_choice_ends_with_another_balance_but_outlasts_a_disabled_service() {
+    for (next, choices) in [(file(Balance::default(), false), 0), (disabled("a"), 1)] {
+        let mut node = converted(false, &NAMES, "b");
+        node.reload(next);
+        node.pass_two_hours();
+        assert_eq!(node.core.overrides().writers().count(), choices);
+    }
+}
+
+#[test]
+fn a_server_that_is_drained_or_has_no_weight_does_not_become_the_writer() {
+    let out = [
+        OverrideValue::State(AdminState::Drain),
+        OverrideValue::Weight(Some(0)),
+    ];
+    for value in out {
+        let mut node = converted(false, &NAMES, "a");
+        node.give(&command("ci", in_web("b"), value)).unwrap();
+        assert_eq!(
+            node.give(&command("ci", in_web("b"), OverrideValue::SWITCH)),
+            Err(CommandRefusal::Switch(SwitchRefusal::OutOfService))
+        );
+    }
+}
+
+#[test]
+fn a_switch_is_awaited_until_the_node_admits_clients_to_the_new_writer() {
+    let mut node = converted(false, &NAMES, "a");
+    let switch = command("ci", in_web("b"), OverrideValue::SWITCH);
+    node.give(&switch).unwrap();
+    let stamp = node.core.overrides().choice_of_writer("web").unwrap().stamp;
+    assert!(
+        node.core
+            .nodes_awaited_for_writer(stamp, node.now)
+            .is_some()
+    );
+    node.run_with_servers(&NAMES, "b");
+    assert!(
+        node.core
+            .nodes_awaited_for_writer(stamp, node.now)
+            .is_none()
+    );
+}
+
+#[test]
+fn the_first_choice_is_an_event_only_if_it_closes_connections_and_none_ends_before_it() {
+    for (closed, events) in [(0, 0), (3, 1)] {
+        let mut node = TestNode::holding(settings(100, &NAMES, &[]));
+        node.reload(file(Balance::Single, false));
+        assert!(!node.core.observe(node.now).services[0].pool.closes_lost);
+        assert_eq!(node.count_changes_of_writer(&NAMES, "a", closed), events);
     }
 }
