@@ -63,7 +63,7 @@ await table('cluster', 'Firing alerts', ['severity', 'alert', 'object'], [
 ]);
 await expect('cluster', 'table', 'Nodes', ({ columns, rows }) => rows[0][columns.indexOf('configuration')].text.length, 8);
 await table('cluster', "Each node's view of each backend", ['backend', 'ha2'], [
-  'app/app1, green up', 'app/app2, green up', 'db/primary, green up', 'db/replica, blue other role', 'web/web1, red down', 'web/web2, green up',
+  'app/app1, green up', 'app/app2, orange silent', 'db/primary, green up', 'db/replica, blue other role', 'web/web1, red down', 'web/web2, green up',
 ]);
 await expect('cluster', 'table', "Each node's view of each backend", ({ columns, rows }) => word(rows[1][columns.indexOf('ha1')]), 'orange silent');
 await table('service', 'Backends', ['backend', 'state'], ['app1, green used', 'app2, orange silent']);
