@@ -111,7 +111,8 @@ async fn carry_out(
         let may_pass = matches!(
             result,
             Some(Err(OverrideRefused::Harmful { may_pass: true, .. }
-                | OverrideRefused::Impossible { may_pass: true, .. }))
+                | OverrideRefused::Impossible { may_pass: true, .. }
+                | OverrideRefused::NoTurn))
         );
         if !may_pass || request.dry_run || tokio::time::Instant::now() >= deadline {
             break result;
