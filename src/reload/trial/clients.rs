@@ -726,7 +726,9 @@ mod tests {
         let running = changed("#end", default);
         let renamed = running.replace("'www'", "'site'");
         assert_eq!(refusal(&running, &renamed), None);
-        let error = refusal(&running, &renamed.replace("*.a.org", "*.a.ogr")).unwrap();
+        let apps =
+            "[[service]]\nname = 'apps'\nlisten = ['192.0.2.69:443']\nserver_names = ['*.a.org']";
+        let error = refusal(&running, &renamed.replace(apps, "")).unwrap();
         assert!(error.contains("of `apps` to `site`"), "{error}");
     }
 

@@ -67,18 +67,14 @@ fn one_half_of_a_split_cluster_forgets_no_server() {
 }
 
 #[test]
-fn an_added_server_is_down_until_its_check_unless_no_other_one_is_up_or_down() {
-    for (up, expected) in [
-        (Some(&[1][..]), Verdict::Down),
-        (Some(&[][..]), Verdict::Down),
-        (None, Verdict::Unknown),
-    ] {
+fn an_added_server_is_down_until_its_first_check_and_so_keeps_no_client_waiting() {
+    for up in [&[1][..], &[]] {
         let mut node = node();
-        up.map(|up| node.count_servers_after(3, up));
+        node.count_servers_after(3, up);
         let add = command("ci", server(3), OverrideValue::Registered(true));
         node.give(&add).unwrap();
         let pool = &node.core.services()[0].backends()[0];
-        assert_eq!(pool.endpoints()[2].verdict(), expected, "{up:?}");
+        assert_eq!(pool.endpoints()[2].verdict(), Verdict::Down, "{up:?}");
     }
 }
 
