@@ -202,7 +202,11 @@ fn service_card(service: &Service, names_vips: bool) -> Markup {
                     }
                 }
             }
-            span.counts { @if service.outage.is_some() { span.bad { "down" } ": " } (backend_counts(service)) }
+            // Backends can be up during an outage, so their count would contradict it.
+            @match service.outage {
+                Some(outage) => span.counts { span.bad { (outage.text()) } },
+                None => span.counts { (backend_counts(service)) },
+            }
         }
     }
 }
