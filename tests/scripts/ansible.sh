@@ -253,7 +253,7 @@ ansible_replaces_a_dead_node_at_another_address_and_removes_a_dead_node() {
     # A backend changes while ha3 is off.
     ansible_loses_ha3 's/^name = "web2"/&\nweight = 2/'
     run_playbook --limit "'!ha3'"
-    for name in ha1 ha2; do { on $name chinthe status || true; } | grep -E '^ +web2 .* ready +2 '; done
+    for name in ha1 ha2; do { on $name chinthe status || true; } | grep -E '^ +web2 .* up +2 '; done
     sed -i '/^ha3 /d; s/, ha3 = 99//; /^weight = 2$/d' "$CLUSTER"/{inventory.ini,chinthe.toml}
     run_playbook
     for name in ha1 ha2; do
