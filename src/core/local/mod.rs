@@ -276,6 +276,11 @@ impl NodeState {
         expected.filter(|record| record.is_dead()).count()
     }
 
+    /// Whether more nodes run, this one included, than are silent.
+    pub(crate) fn is_on_larger_side_of_partition(&self, now: Time) -> bool {
+        1 + self.members.alive_or_suspect(now).count() > self.count_silent_nodes()
+    }
+
     /// Records what a member's gossip says about the cluster's nodes.
     pub(crate) fn record_gossip(
         &mut self,

@@ -50,12 +50,12 @@ impl DeadAddresses {
         self.reported
             .retain(|id, _| node.members.get(*id).is_some());
         self.find_overdue(node, now);
-        let running: Vec<_> = node.members.alive_or_suspect(now).collect();
         // The silent nodes may be the other side of a partition, and reach these servers. If both halves
         // removed the addresses that they don't reach, none would be left.
-        if running.len() < node.count_silent_nodes() {
+        if !node.is_on_larger_side_of_partition(now) {
             return Vec::new();
         }
+        let running: Vec<_> = node.members.alive_or_suspect(now).collect();
         let is_dead_everywhere = |stamp: &OverrideStamp| {
             let is_named = |report: &Option<BTreeSet<_>>| {
                 report.as_ref().is_none_or(|all| all.contains(stamp))

@@ -134,18 +134,13 @@ impl OrphanedOverrides {
                 && !self.restored.contains(stamp)
                 && (is_in_file || self.of_known_nodes.contains(stamp))
                 && (now >= orphan.earliest_end || node.overrides.has_heir(&orphan.entry))
-                && is_on_larger_side_of_partition(node, now)
+                && node.is_on_larger_side_of_partition(now)
             {
                 ends.push((orphan.target.clone(), orphan.entry.to_tombstone()));
             }
         }
         ends
     }
-}
-
-fn is_on_larger_side_of_partition(node: &NodeState, now: Time) -> bool {
-    let running = 1 + node.members.alive_or_suspect(now).count();
-    running > node.count_silent_nodes()
 }
 
 /// What an override can name on this node: the backends and VIPs in its configuration, and the nodes
