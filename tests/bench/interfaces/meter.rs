@@ -111,21 +111,14 @@ impl<'a> Meter<'a> {
         row: &str,
         prepare: impl Fn(usize) -> Result<Command>,
     ) -> Result<()> {
-        if !self.plan.has(row) {
-            return Ok(());
-        }
-        let mut times = Vec::new();
-        for number in 0..self.plan.runs {
-            let command = prepare(number)?;
+        self.record_median(row, prepare, |meter, command| {
             let began = Instant::now();
-            let before = self.cpu_of_servers()? + cpu_of_ended_commands();
-            self.run(command)?;
-            let spent = self.cpu_of_servers()? + cpu_of_ended_commands();
-            let idle = began.elapsed().mul_f64(self.idle_load);
-            times.push(spent.saturating_sub(before + idle).as_secs_f64() * 1000.0);
-        }
-        self.figures.insert(row.into(), median(times));
-        Ok(())
+            let before = meter.cpu_of_servers()? + cpu_of_ended_commands();
+            meter.run(command)?;
+            let spent = meter.cpu_of_servers()? + cpu_of_ended_commands();
+            let idle = began.elapsed().mul_f64(meter.idle_load);
+            Ok(spent.saturating_sub(before + idle))
+        })
     }
 
     /// Records the median time that a command takes on the clock, in ms.
@@ -134,18 +127,28 @@ impl<'a> Meter<'a> {
         row: &str,
         prepare: impl Fn(usize) -> Result<Command>,
     ) -> Result<()> {
-        if !self.plan.has(row) {
-            return Ok(());
-        }
-        let mut times = Vec::new();
-        for number in 0..self.plan.runs {
-            let command = prepare(number)?;
+        self.record_median(row, prepare, |_, command| {
             let began = Instant::now();
             run(command)?;
-            times.push(began.elapsed().as_secs_f64() * 1000.0);
+            let time = began.elapsed();
             pause(AFTERMATH);
+            Ok(time)
+        })
+    }
+
+    fn record_median(
+        &mut self,
+        row: &str,
+        prepare: impl Fn(usize) -> Result<Command>,
+        measure: impl Fn(&Self, Command) -> Result<Duration>,
+    ) -> Result<()> {
+        if self.plan.has(row) {
+            let runs = 0..self.plan.runs;
+            let times =
+                runs.map(|number| Ok(measure(self, prepare(number)?)?.as_secs_f64() * 1000.0));
+            let time = median(times.collect::<Result<_>>()?);
+            self.figures.insert(row.into(), time);
         }
-        self.figures.insert(row.into(), median(times));
         Ok(())
     }
 
