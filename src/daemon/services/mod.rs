@@ -299,7 +299,7 @@ impl Services {
         self.has_outdated_pools = true;
     }
 
-    /// Passes outdated pools to the proxy now. Whatever tells others that a change applies comes after this.
+    /// Passes outdated pools to the proxy now. Call this before you confirm a change.
     pub(crate) fn flush_pools(&mut self, backends: &core::Services, node: &Node) {
         if self.has_outdated_pools {
             self.update_backend_pools(backends, node);
