@@ -5,12 +5,13 @@
 //! Each further client costs two hashes of a few bytes, unless it is new and its name has room.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
+use std::hash::BuildHasher;
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use chinthe_config::{RequestedName, SampledClient};
 use chinthe_model::Time;
+use foldhash::fast::RandomState;
 
 /// The clients that can wait for [`Proxy::take_sample`](crate::Proxy::take_sample).
 pub(crate) const QUEUE: usize = 8192;
@@ -28,7 +29,7 @@ pub(crate) struct Sampler {
     recipient: SyncSender<Box<SampledClient>>,
     hasher: RandomState,
     /// By their hashes: the names of each way, the clients of each name, and 1 for each client.
-    counts: HashMap<u64, u16>,
+    counts: HashMap<u64, u16, RandomState>,
     period_ends_at: Time,
 }
 
@@ -36,8 +37,8 @@ impl Sampler {
     pub(crate) fn new(recipient: SyncSender<Box<SampledClient>>) -> Self {
         Self {
             recipient,
-            hasher: RandomState::new(),
-            counts: HashMap::new(),
+            hasher: RandomState::default(),
+            counts: HashMap::default(),
             period_ends_at: Time::ZERO,
         }
     }
@@ -45,7 +46,7 @@ impl Sampler {
     pub(crate) fn offer(&mut self, client: SampledClient, now: Time) {
         if now >= self.period_ends_at {
             self.period_ends_at = now + PERIOD;
-            self.counts = HashMap::new();
+            self.counts = HashMap::default();
         }
         let count = |hash| self.counts.get(&hash).copied().unwrap_or(0);
         let port = (client.transport, client.frontend, client.was_blocked);
