@@ -2,7 +2,8 @@
 //!
 //! With the kernel's offloads, one message is a *run*: datagrams of one sender that have the same
 //! length, except that the last one may be shorter. `UDP_GRO` delivers a run in one piece, and
-//! `UDP_SEGMENT` sends it so. The network has single datagrams in both cases.
+//! `UDP_SEGMENT` sends it so. The network has single datagrams in both cases. A batch also joins
+//! single datagrams into runs, because copying one costs far less than its way through the kernel.
 //!
 //! No library fits. quinn-udp forbids fragmentation and has no `sendmmsg`, nix gives all messages of
 //! a call the same source address, and rustix has none of these control messages.
@@ -18,6 +19,10 @@ use socket2::{SockAddr, SockAddrStorage};
 
 /// No datagram and no run is longer.
 const LONGEST: usize = 65_536;
+
+/// The limits of `UDP_SEGMENT`: the payload of an IPv4 packet, and `UDP_MAX_SEGMENTS` of older kernels.
+const LONGEST_JOINED: usize = 65_507;
+const MOST_JOINED: usize = 64;
 
 /// A batch is full when it has this many datagrams. Those of a run count singly.
 pub(crate) const BATCH_DATAGRAMS: usize = 64;
@@ -92,9 +97,23 @@ pub(crate) struct Batch {
 
 /// A [`Message`] without its bytes.
 struct Entry {
+    /// The position of its bytes in the buffer.
+    start: usize,
     length: usize,
     size: usize,
     route: Option<Route>,
+}
+
+impl Entry {
+    /// Whether this message and the `next` one of the same socket are a run together.
+    fn is_continued_by(&self, next: &Self) -> bool {
+        let is_next_last = next.length == next.size && next.size < self.size;
+        self.route == next.route
+            && next.length > 0
+            && (next.size == self.size || is_next_last)
+            && self.length.is_multiple_of(self.size)
+            && self.length + next.length <= LONGEST_JOINED.min(MOST_JOINED * self.size)
+    }
 }
 
 impl Batch {
@@ -120,9 +139,8 @@ impl Batch {
     }
 
     pub(crate) fn messages(&self) -> impl ExactSizeIterator<Item = Message<'_>> {
-        let places = self.entries.iter().zip(self.buffer.chunks(LONGEST));
-        places.map(|(entry, place)| Message {
-            bytes: &place[..entry.length],
+        self.entries.iter().map(|entry| Message {
+            bytes: &self.buffer[entry.start..][..entry.length],
             size: entry.size,
             route: entry.route,
         })
@@ -131,8 +149,9 @@ impl Batch {
     /// Adds the messages of a non-blocking socket until the socket is empty or the batch is full.
     /// Messages from before an error stay in the batch.
     pub(crate) fn fill(&mut self, socket: &impl AsRawFd) -> io::Result<()> {
+        let earlier = self.entries.len();
         while !self.is_full() {
-            match self.read(socket) {
+            match self.read(socket, earlier) {
                 Ok(MESSAGES_PER_READ) => {}
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
                 // A short read has emptied the socket.
@@ -142,10 +161,10 @@ impl Batch {
         Ok(())
     }
 
-    /// Returns the number of new messages.
+    /// Returns how many messages the kernel has delivered. The `earlier` entries are from other sockets.
     #[allow(unsafe_code)]
-    fn read(&mut self, socket: &impl AsRawFd) -> io::Result<usize> {
-        let start = self.entries.len() * LONGEST;
+    fn read(&mut self, socket: &impl AsRawFd, earlier: usize) -> io::Result<usize> {
+        let start = self.entries.last().map_or(0, |last| last.start + LONGEST);
         let free = self.buffer[start..][..MESSAGES_PER_READ * LONGEST].as_mut_ptr();
         let mut parts: [_; MESSAGES_PER_READ] = std::array::from_fn(|number| {
             let data = iovec {
@@ -174,18 +193,28 @@ impl Batch {
                 ptr::null_mut(),
             )
         })?;
-        for (header, (_, peer, control)) in headers.iter().zip(parts).take(count) {
+        let messages = headers.iter().zip(parts).take(count);
+        for (number, (header, (_, peer, control))) in messages.enumerate() {
             let (local, size) = control.parse();
             // SAFETY: the kernel has written the sender's address and its length.
             let peer = unsafe { SockAddr::new(peer, header.msg_hdr.msg_namelen) }.as_socket();
             let length = header.msg_len as usize;
             let size = size.filter(|size| *size > 0).unwrap_or(length);
             self.datagrams += length.div_ceil(size.max(1)).max(1);
-            self.entries.push(Entry {
+            let entry = Entry {
+                start: start + number * LONGEST,
                 length,
                 size,
                 route: local.zip(peer).map(|(local, peer)| Route { local, peer }),
-            });
+            };
+            match self.entries[earlier..].last_mut() {
+                Some(run) if run.is_continued_by(&entry) => {
+                    let bytes = entry.start..entry.start + length;
+                    self.buffer.copy_within(bytes, run.start + run.length);
+                    run.length += length;
+                }
+                _ => self.entries.push(entry),
+            }
         }
         Ok(count)
     }

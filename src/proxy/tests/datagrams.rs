@@ -70,6 +70,17 @@ impl Peer {
         received
     }
 
+    /// Waits for `count` messages as the kernel delivers them, which a batch could join.
+    fn receive_pieces(&self, count: usize) -> Vec<Vec<u8>> {
+        let mut buffer = vec![0; 65_536];
+        let receive = |_| {
+            wait_until(|| self.0.peek(&mut [0]).is_ok());
+            let length = self.0.recv(&mut buffer).unwrap();
+            buffer[..length].to_vec()
+        };
+        (0..count).map(receive).collect()
+    }
+
     fn receive_singly(&self, count: usize) -> Vec<Vec<u8>> {
         let messages = self.receive(count).into_iter();
         messages.flat_map(|(_, datagrams)| datagrams).collect()
@@ -168,8 +179,8 @@ fn datagrams_and_runs_keep_their_boundaries_order_and_addresses_in_both_directio
         let received = receiver.receive(count * routes.len());
         for route in received_on {
             let own = received.iter().filter(|(other, _)| other == route);
-            let own: Vec<_> = own.map(|(_, message)| message.clone()).collect();
-            assert_eq!(own, messages);
+            let own: Vec<_> = own.flat_map(|(_, message)| message.clone()).collect();
+            assert_eq!(own, messages.concat());
         }
     }
     let total = Bytes {
@@ -178,6 +189,44 @@ fn datagrams_and_runs_keep_their_boundaries_order_and_addresses_in_both_directio
     };
     wait_until(|| service.service_counters().bytes == total);
     wait_until(|| service.backend_counters(0).bytes == total);
+}
+
+#[test]
+fn single_datagrams_of_one_session_leave_as_the_longest_runs_that_the_kernel_accepts() {
+    let (client, backend) = (Peer::at(ANY), Peer::at(LOCALHOST));
+    let service = start(&Setup::default(), vec![listen_at(LOCALHOST)], &[&backend]);
+    let routes = [2, 3].map(|number| Route {
+        local: host(number),
+        peer: service.address,
+    });
+    let sessions = routes.map(|route| begin(&client, route, &backend));
+    for (sender, [first, second], receiver) in
+        [(&client, routes, &backend), (&backend, sessions, &client)]
+    {
+        let short_end = [run(3, 9), run(1, 8)].concat();
+        for expected in [
+            vec![(first, short_end), (first, run(2, 8)), (first, run(1, 9))],
+            vec![(first, run(2, 9)), (first, run(1, 0)), (first, run(1, 0))],
+            vec![(first, run(2, 9)), (second, run(2, 9))],
+            vec![(first, run(7, 9000)), (first, run(1, 9000))],
+        ] {
+            while_held(&service, || {
+                for (route, datagrams) in &expected {
+                    datagrams.chunks(1).for_each(|one| sender.send(*route, one));
+                }
+            });
+            let pieces: Vec<_> = expected.iter().map(|(_, run)| run.concat()).collect();
+            assert_eq!(receiver.receive_pieces(pieces.len()), pieces);
+        }
+        while_held(&service, || {
+            for count in [63, 2] {
+                sender.send(first, &run(count, 1));
+            }
+            sender.send(first, &[Vec::new()]);
+        });
+        let pieces = [63, 2, 0].map(|count| run(count, 1).concat());
+        assert_eq!(receiver.receive_pieces(3), pieces);
+    }
 }
 
 #[test]
@@ -197,9 +246,9 @@ fn the_longest_run_passes_between_ipv6_and_ipv4_in_one_piece() {
         };
         let session = begin(&client, route, &backend);
         client.send(route, &long);
-        assert_eq!(backend.receive(54), [(session, long.clone())]);
+        assert_eq!(backend.receive_pieces(1), [long.concat()]);
         backend.send(session, &long);
-        assert_eq!(client.receive(54), [(route, long.clone())]);
+        assert_eq!(client.receive_pieces(1), [long.concat()]);
     }
 }
 
@@ -226,14 +275,7 @@ fn a_run_that_the_kernel_refuses_reaches_its_client_singly_and_in_order() {
             backend.send(session, message);
         }
     });
-    assert_eq!(
-        client
-            .receive(44)
-            .into_iter()
-            .map(|(_, one)| one)
-            .collect::<Vec<_>>(),
-        messages.concat().chunks(1).collect::<Vec<_>>()
-    );
+    assert_eq!(client.receive_pieces(44), messages.concat());
     wait_until(|| service.service_counters().bytes.sent == 5 + 40 * 1200 + 6 + 2 * 7);
     assert_eq!(service.service_counters().send_failures, 0);
 }
@@ -300,7 +342,8 @@ fn a_closed_port_that_refuses_a_batch_leaves_the_rest_to_the_next_backend() {
     service.set_pool(&pool_of(&[&first, &second]));
     // A connected socket refuses the datagrams of all other senders.
     first.0.connect(first.address()).unwrap();
-    let datagrams = run(10, 4);
+    // Each is longer than the one before, so they are no run.
+    let datagrams: Vec<_> = (1..=10).map(|size| vec![0; size]).collect();
     while_held(&service, || {
         for datagram in datagrams.chunks(1) {
             client.send(route, datagram);
@@ -372,5 +415,5 @@ fn a_listener_of_the_old_daemon_gets_runs_only_after_the_handover() {
     new.proxy.call_workers(|_| ());
     assert_eq!(backend.receive_singly(1), [[2; 4]]);
     client.send(route, &run(3, 4));
-    assert_eq!(backend.receive(3)[0].1, run(3, 4));
+    assert_eq!(backend.receive_pieces(1), [run(3, 4).concat()]);
 }

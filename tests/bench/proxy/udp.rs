@@ -244,7 +244,11 @@ impl Load {
     fn receive_replies(&mut self, socket: usize, seen: &mut Seen) -> Result<Vec<usize>> {
         self.batch.fill(&self.sockets[socket])?;
         let mut served = Vec::new();
-        for Message { bytes, size, .. } in self.batch.messages() {
+        // A batch joins the replies for the clients of one socket.
+        let most = self.replies[0].len();
+        let parts = (self.batch.messages())
+            .flat_map(|one| one.bytes.chunks(most).map(move |bytes| (bytes, one.size)));
+        for (bytes, size) in parts {
             let is_whole = size == self.size && bytes.len().is_multiple_of(size);
             ensure!(is_whole, "a reply has {size} of {} bytes", self.size);
             let client = usize::from(bytes[0]);
