@@ -70,7 +70,7 @@ const CTA_NAT_V6_MINIP: u16 = 4;
 const CTA_PROTONAT_PORT_MIN: u16 = 1;
 
 /// Bits of `CTA_STATUS`: a reply was seen, the handshake is complete, and the entry is in use.
-const IPS_SEEN_REPLY: u32 = 1 << 1;
+pub(super) const IPS_SEEN_REPLY: u32 = 1 << 1;
 pub(super) const IPS_ASSURED: u32 = 1 << 2;
 const IPS_CONFIRMED: u32 = 1 << 3;
 

@@ -17,8 +17,8 @@
 //!   client <───────────────────── track <─────────────────────── backend
 //! ```
 //!
-//! Each packet passes `track`, so that chain has only six rules. They lead to `unmatched`,
-//! `too_early`, `reopened` and `ending`.
+//! Each packet passes `track`, and the data of an established connection only its first rule. The
+//! others lead to `unmatched`, `too_early`, `reopened` and `ending`.
 //!
 //! The backend replies to the VIP, so its reply reaches the node that holds the VIP at that time.
 //!
@@ -58,7 +58,7 @@ use crate::netlink::{
 };
 use chinthe_wire::path_check;
 
-use super::conntrack::{BACKEND_ENDED, CLIENT_ENDED, ENDED, IPS_ASSURED};
+use super::conntrack::{BACKEND_ENDED, CLIENT_ENDED, ENDED, IPS_ASSURED, IPS_SEEN_REPLY};
 use super::protocol::Frontend;
 
 /// The family `inet` lets one table handle both IPv4 and IPv6.
@@ -67,7 +67,8 @@ pub(super) const FAMILY: Family = Family::Inet;
 /// The bits of the conntrack mark for a path check that another node sends to this node's own
 /// address, to test its forwarding. They include [`ENDED`], so such a connection is never counted
 /// or replicated.
-const NODE_CHECK: u32 = ENDED | 1 << 28;
+const NODE_CHECK: u32 = ENDED | ONLY_NODE_CHECK;
+const ONLY_NODE_CHECK: u32 = 1 << 28;
 /// The maximum number of backends among which the path checks of this node's own address alternate.
 /// Other nodes send these checks to test whether this node forwards.
 const CHECKED_BACKENDS: usize = 16;
@@ -517,10 +518,19 @@ fn add_unknown_and_ending_flow_rules(batch: &mut NftBatch) {
     let misplaced = flags(from(&FROM_CLIENT, early(NftRule::new()))).has_none(&[SYN | RST]);
     let reopened = from(&FROM_BACKEND, with(SYN)).ct_has(Ct::Status, IPS_ASSURED);
     let ending = with(FIN | RST).jump("ending");
+    let established = flags(NftRule::new())
+        .has_none(&[FIN | SYN | RST])
+        .load_ct(Ct::Status, 0)
+        .has_all(&(IPS_ASSURED | IPS_SEEN_REPLY).to_ne_bytes())
+        .load_ct(Ct::Mark, 0)
+        .has_none(&ONLY_NODE_CHECK.to_ne_bytes())
+        .accept()
+        .with_comment("no later rule concerns the data of an established connection");
     batch.add_rule("track_from_here", &ending);
     batch.add_rules(
         "track",
         &[
+            established,
             only_new_or_invalid(NftRule::new()).jump("unmatched"),
             misplaced.jump("unmatched"),
             too_early.jump("too_early"),

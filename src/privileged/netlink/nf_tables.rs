@@ -218,8 +218,8 @@ pub(crate) struct NftBatch {
     pub(crate) optional: Vec<NftBatch>,
     /// How long the table's rules apply without a renewal; `None` if they never expire.
     pub(super) lifetime: Option<Duration>,
-    /// A rule that is put first into each base chain that is added to this batch from now on.
-    pub(super) first_rule: Option<NftRule>,
+    /// The rules that are put first into each base chain that is added to this batch from now on.
+    pub(crate) first_rules: Vec<NftRule>,
 }
 
 impl NftBatch {
@@ -231,7 +231,7 @@ impl NftBatch {
             sets: 0,
             optional: Vec::new(),
             lifetime: None,
-            first_rule: None,
+            first_rules: Vec::new(),
         }
     }
 
@@ -360,9 +360,7 @@ impl NftBatch {
             .nested(NFTA_CHAIN_HOOK, hook)
             .name(NFTA_CHAIN_TYPE, kind);
         self.add(Operation::AddChain, &chain);
-        if let Some(rule) = self.first_rule.clone() {
-            self.add_rule(name, &rule);
-        }
+        self.add_rules(name, &self.first_rules.clone());
     }
 
     /// Adds a base chain of the kind `filter`.

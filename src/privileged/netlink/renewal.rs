@@ -99,7 +99,7 @@ pub(crate) fn expire_rules_unless_renewed(batch: &mut NftBatch, lifetime: Durati
         .load_constant_as_set_key(ALIVE_KEY)
         .not_in_set(ALIVE)
         .accept();
-    batch.first_rule = Some(expired.with_comment("chinthe no longer renews this table"));
+    batch.first_rules = vec![expired.with_comment("chinthe no longer renews this table")];
     batch.lifetime = Some(lifetime);
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::netlink::IpVersion;
 use crate::netlink::nf_tables::{Family, NftBatch, OUTPUT, POSTROUTING, TableName};
-use crate::netlink::rule::Header;
+use crate::netlink::rule::{Header, NftRule};
 use chinthe_config::options::PEER_PORT;
 use chinthe_wire::beacon;
 
@@ -28,32 +28,28 @@ pub(crate) fn build_snat_exemption_table(name: &TableName) -> NftBatch {
         name,
         "keeps the host's NAT away from the messages between the nodes",
     );
-    batch.add_filter_chain(
-        "output",
-        OUTPUT,
-        BEFORE_CONNTRACK,
-        "records the sources of the messages",
-    );
-    batch.add_filter_chain(
-        "postrouting",
-        POSTROUTING,
-        AFTER_SNAT,
-        "finds messages with another source",
-    );
+    // Match only messages that a program on this host has sent. A forwarded packet has no socket.
+    let message = NftRule::new()
+        .only_udp()
+        .load(Header::Transport, 2, 2, 0)
+        .within(&PEER_PORT.to_be_bytes(), &beacon::PORT.to_be_bytes())
+        .only_to_socket_of_program();
+    batch.add_chain("sent", "records the sources of the messages");
+    batch.add_chain("translated", "finds messages with another source");
+    // All packets of the host pass these hooks, so each has a single rule.
+    for (name, hook, priority, target) in [
+        ("output", OUTPUT, BEFORE_CONNTRACK, "sent"),
+        ("postrouting", POSTROUTING, AFTER_SNAT, "translated"),
+    ] {
+        batch.add_filter_chain(name, hook, priority, "only the messages between the nodes");
+        batch.add_rule(name, &message.clone().jump(target));
+    }
     for version in IpVersion::ALL {
         let sources = version.name_with_version_suffix("sources");
         let changed = version.name_with_version_suffix("changed");
         batch.add_dynamic_set(&sources, version.address_and_port_key_type(), None);
         batch.add_dynamic_set(&changed, version.address, None);
-        let message = version
-            .match_inet_packet()
-            .only_udp()
-            .load(Header::Transport, 2, 2, 0);
-        // Match only messages that a program on this host has sent. A forwarded packet has no
-        // socket.
-        let message = message
-            .within(&PEER_PORT.to_be_bytes(), &beacon::PORT.to_be_bytes())
-            .only_to_socket_of_program();
+        let message = version.match_inet_packet().only_udp();
         let source = version.load_source_and_port(message.clone(), 0);
         let record_change = |rule| {
             version
@@ -61,14 +57,14 @@ pub(crate) fn build_snat_exemption_table(name: &TableName) -> NftBatch {
                 .add_or_renew_in_set(&changed, LIFETIME)
         };
         batch.add_rule(
-            "output",
+            "sent",
             &source.clone().add_or_renew_in_set(&sources, LIFETIME),
         );
         batch.add_rule(
-            "output",
+            "sent",
             &record_change(version.load_destination(message).in_set(&changed)).untracked(),
         );
-        batch.add_rule("postrouting", &record_change(source.not_in_set(&sources)));
+        batch.add_rule("translated", &record_change(source.not_in_set(&sources)));
     }
     batch
 }

@@ -87,6 +87,14 @@ pub(super) fn build_spreading_table(
         "checks that the nodes can pass packets on; with active = all, gives each node its share",
     );
     expire_rules_unless_renewed(&mut batch, lifetime);
+    if ports.is_empty() {
+        let other = NftRule::new()
+            .load_meta(Meta::IpProtocol, 0)
+            .differs_from(&[Transport::Udp.number()])
+            .accept()
+            .with_comment("without shares, only the spread check needs the rules");
+        batch.first_rules.insert(0, other);
+    }
     for version in IpVersion::ALL {
         let elements =
             version.address_set_elements(vips.iter().flat_map(|vip| &vip.addresses).copied());
