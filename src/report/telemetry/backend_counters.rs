@@ -110,8 +110,10 @@ pub(super) fn add<'a>(
     backends: impl Iterator<Item = &'a HealthCounters>,
 ) {
     let rows = backends.map(|one| ([&*one.service, &*one.backend], *one.counts()));
-    let mut table = Table::new(families, ["service", "backend"], rows);
+    Table::fill(families, ["service", "backend"], rows, add_columns);
+}
 
+fn add_columns(table: &mut Table<'_, '_, Counts>) {
     for &to in Verdict::VARIANTS {
         table.add(
             "chinthe_backend_transitions_total",

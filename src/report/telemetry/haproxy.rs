@@ -42,7 +42,7 @@ pub(super) fn add(
             )
         })
     });
-    add_servers(&mut Table::new(families, ["proxy", "server"], rows));
+    Table::fill(families, ["proxy", "server"], rows, add_servers);
 }
 
 fn add_process(

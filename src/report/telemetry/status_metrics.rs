@@ -544,9 +544,10 @@ fn add_backends(families: &mut Families<'_>, status: &Status) {
         let backends = service.backends.iter();
         backends.map(move |backend| ([&*service.name, &*backend.name], (service, backend)))
     });
-    let mut table = Table::new(families, ["service", "backend"], rows);
-    add_backend_states(&mut table, &status.node);
-    add_backend_traffic(&mut table);
+    Table::fill(families, ["service", "backend"], rows, |table| {
+        add_backend_states(table, &status.node);
+        add_backend_traffic(table);
+    });
 }
 
 fn add_backend_states(table: &mut Table<'_, '_, Row<'_>>, node: &str) {

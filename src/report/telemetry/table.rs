@@ -2,36 +2,48 @@
 //!
 //! A large configuration has hundreds of thousands of these series, and the `prometheus` crate
 //! stores each one with its own labels. So a column is encoded as soon as it is added, and the next
-//! one uses the rows' labels again.
+//! one uses the rows' labels again. The rows pass all columns in batches that fit into the processor's cache.
 
-use prometheus::proto::{LabelPair, Metric};
+use prometheus::proto::{LabelPair, Metric, MetricFamily};
 
 use super::families::{Families, Labels, Sample, Value, empty_family, label_pair};
 
 /// The number of labels that name a row: its service and its backend.
 const KEYS: usize = 2;
 
-/// How many series are encoded at once. They and their text fit into the processor's cache.
-const BATCH: usize = 256;
+const BATCH: usize = 64;
 
-/// Adds series to a scrape, for all rows of the type `Row` at once.
+/// Adds series to a scrape, for a batch of rows of the type `Row` at once.
 pub(super) struct Table<'a, 'f, Row> {
     families: &'a mut Families<'f>,
     rows: Vec<([LabelPair; KEYS], Row)>,
+    /// The series of each column, which the next batch uses again.
+    columns: Vec<MetricFamily>,
+    next_column: usize,
 }
 
 impl<'a, 'f, Row> Table<'a, 'f, Row> {
-    /// Each row comes with the values of the labels that are called `keys`.
-    pub(super) fn new<'v>(
+    /// Each row comes with the values of the labels that are called `keys`. `add_columns` has to add the
+    /// same columns for each batch.
+    pub(super) fn fill<'v>(
         families: &'a mut Families<'f>,
         keys: [&str; KEYS],
         rows: impl Iterator<Item = ([&'v str; KEYS], Row)>,
-    ) -> Self {
+        add_columns: impl Fn(&mut Self),
+    ) {
         let pairs =
             |values: [&str; KEYS]| std::array::from_fn(|key| label_pair((keys[key], values[key])));
-        Self {
+        let mut rows = rows.map(|(values, row)| (pairs(values), row)).peekable();
+        let mut table = Self {
             families,
-            rows: rows.map(|(values, row)| (pairs(values), row)).collect(),
+            rows: Vec::new(),
+            columns: Vec::new(),
+            next_column: 0,
+        };
+        while rows.peek().is_some() {
+            table.rows = rows.by_ref().take(BATCH).collect();
+            table.next_column = 0;
+            add_columns(&mut table);
         }
     }
 
@@ -58,22 +70,24 @@ impl<'a, 'f, Row> Table<'a, 'f, Row> {
             return;
         }
         let kind = S::kind(name);
-        let mut batch = empty_family(name, kind, help);
-        let pairs = [("", ""); KEYS].into_iter().chain(labels.iter().copied());
-        let blank = Metric::from_label(pairs.map(label_pair).collect());
-        for rows in self.rows.chunks_mut(BATCH) {
-            let (mut keys, samples): (Vec<_>, Vec<_>) = rows
-                .iter_mut()
-                .filter_map(|(keys, row)| Some((keys, sample(row)?)))
-                .unzip();
-            batch.mut_metric().resize(samples.len(), blank.clone());
-            for (metric, sample) in batch.mut_metric().iter_mut().zip(samples) {
-                sample.store(kind, metric);
-            }
-            swap_keys(batch.mut_metric(), &mut keys);
-            self.families.encoder.encode(&batch);
-            swap_keys(batch.mut_metric(), &mut keys);
+        if self.next_column == self.columns.len() {
+            self.columns.push(empty_family(name, kind, help));
         }
+        let column = &mut self.columns[self.next_column];
+        self.next_column += 1;
+        let (mut keys, samples): (Vec<_>, Vec<_>) = (self.rows.iter_mut())
+            .filter_map(|(keys, row)| Some((keys, sample(row)?)))
+            .unzip();
+        column.mut_metric().resize_with(samples.len(), || {
+            let pairs = [("", ""); KEYS].into_iter().chain(labels.iter().copied());
+            Metric::from_label(pairs.map(label_pair).collect())
+        });
+        for (metric, sample) in column.mut_metric().iter_mut().zip(samples) {
+            sample.store(kind, metric);
+        }
+        swap_keys(column.mut_metric(), &mut keys);
+        self.families.encoder.encode(column);
+        swap_keys(column.mut_metric(), &mut keys);
     }
 }
 
@@ -97,24 +111,29 @@ mod tests {
         let encoder = Encoder::new(MetricsFormat::Text, &Exemplars::default());
         let mut families = Families::new(encoder, &|_| true);
         let rows = rows.map(|(row, name)| (["s", name.as_str()], row));
-        let mut table = Table::new(&mut families, ["x", "y"], rows);
         // The first batch has no such row, and the others have different numbers of them.
         let is_rare = |row: &usize| *row > BATCH && row.is_multiple_of(3);
-        table.add_some("b", &[], &|row| is_rare(row).then_some(0.5), "Rare.");
-        table.add_some("c", &[], &|_| None::<f64>, "Never.");
-        for (z, factor) in [("one", 1_usize), ("two", 2)] {
-            table.add("a_total", &[("z", z)], |row| row * factor, "All.");
-        }
+        Table::fill(&mut families, ["x", "y"], rows, |table| {
+            table.add_some("b", &[], &|row| is_rare(row).then_some(0.5), "Rare.");
+            table.add_some("c", &[], &|_| None::<f64>, "Never.");
+            for (z, factor) in [("one", 1_usize), ("two", 2)] {
+                table.add("a_total", &[("z", z)], |row| row * factor, "All.");
+            }
+        });
 
-        let all = |z: &str, factor: usize| -> String {
+        let numbers: Vec<_> = (0..names.len()).collect();
+        let lines = |rows: &[usize], z: &str, factor: usize| -> String {
             let line = |row| {
                 format!(
                     "a_total{{x=\"s\",y=\"b{row}\",z=\"{z}\"}} {}\n",
                     row * factor
                 )
             };
-            (0..names.len()).map(line).collect()
+            rows.iter().map(line).collect()
         };
+        let all: String = (numbers.chunks(BATCH))
+            .map(|rows| lines(rows, "one", 1) + &lines(rows, "two", 2))
+            .collect();
         let rare: String = (0..names.len())
             .filter(is_rare)
             .map(|row| format!("b{{x=\"s\",y=\"b{row}\"}} 0.5\n"))
@@ -122,9 +141,7 @@ mod tests {
         assert_eq!(
             families.into_texts().concat(),
             format!(
-                "# HELP a_total All.\n# TYPE a_total counter\n{}{}# HELP b Rare.\n# TYPE b gauge\n{rare}",
-                all("one", 1),
-                all("two", 2)
+                "# HELP a_total All.\n# TYPE a_total counter\n{all}# HELP b Rare.\n# TYPE b gauge\n{rare}"
             )
         );
     }
