@@ -147,20 +147,17 @@ impl Pool {
     /// backend until it is marked as down (`balance = "first"`), the addresses after the first one
     /// without a connection limit are left out.
     pub fn endpoints_in_use(&self) -> BTreeSet<EndpointId> {
-        self.selectable_endpoints(self.retries_until_backend_is_down())
+        let targets = self.selectable_targets(self.retries_until_backend_is_down());
+        targets.map(PoolTarget::endpoint).collect()
     }
 
     /// The addresses that may get a client. With `waits_for_verdict`, the first one without a connection
     /// limit is the last.
-    pub fn selectable_endpoints(&self, waits_for_verdict: bool) -> BTreeSet<EndpointId> {
-        let mut in_use = BTreeSet::new();
-        for target in self.targets.iter().chain(&self.fallback) {
-            in_use.insert(target.endpoint());
-            if waits_for_verdict && target.max_connections.is_none() {
-                break;
-            }
-        }
-        in_use
+    pub fn selectable_targets(&self, waits_for_verdict: bool) -> impl Iterator<Item = &PoolTarget> {
+        let all = self.targets.iter().chain(&self.fallback);
+        let is_last = |target: &PoolTarget| waits_for_verdict && target.max_connections.is_none();
+        let last = all.clone().position(is_last);
+        all.take(last.map_or(usize::MAX, |last| last + 1))
     }
 }
 

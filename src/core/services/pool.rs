@@ -72,7 +72,8 @@ impl Service {
         let leaves_ejected = settings.is_udp
             && !balance.keeps_backend_until_marked_down()
             && !chosen.targets.is_empty();
-        let mut endpoints = BTreeMap::new();
+        // A map is built much faster from a list than entry by entry.
+        let mut endpoints = Vec::new();
         let mut avoided = BTreeSet::new();
         for backend in backends() {
             for endpoint in backend.endpoints() {
@@ -96,7 +97,7 @@ impl Service {
         Pool {
             balance,
             verdict_time: self.time_to_mark_backends_down(&chosen),
-            endpoints,
+            endpoints: endpoints.into_iter().collect(),
             avoided,
             is_down: ready.peek().is_some()
                 && ready.all(|backend| backend.verdict() == Verdict::Down),
@@ -109,12 +110,14 @@ impl Service {
     /// in use as down, or zero if no backend could replace them. Even a backend that is down counts
     /// as a possible replacement, because a database replica fails its check until it is promoted.
     pub(super) fn time_to_mark_backends_down(&self, pool: &Pool) -> Duration {
-        let endpoints = pool.selectable_endpoints(pool.balance.keeps_backend_until_marked_down());
-        let in_use: BTreeSet<_> = endpoints.into_iter().map(|id| id.backend).collect();
+        let targets = pool.selectable_targets(pool.balance.keeps_backend_until_marked_down());
+        let mut in_use: Vec<_> = targets.map(|target| target.backend).collect();
+        in_use.dedup();
+        in_use.sort_unstable();
         let (used, others): (Vec<_>, Vec<_>) = self
             .backends()
             .iter()
-            .partition(|backend| in_use.contains(&backend.id()));
+            .partition(|backend| in_use.binary_search(&backend.id()).is_ok());
         let may_replace =
             |backend: &&Backend| backend.admin_state() == AdminState::Ready && backend.weight() > 0;
         // A sticky client uses one target, so each other one can replace it.

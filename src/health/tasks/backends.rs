@@ -90,6 +90,7 @@ pub(crate) type Down = Vec<Option<SocketAddr>>;
 struct Orders {
     /// Counts the requests for a check at once.
     requests: u64,
+    /// Sorted, because the task of each address looks for its own after each change.
     down: Down,
 }
 
@@ -142,7 +143,8 @@ impl BackendCheck {
         self.addresses.set_registered(addresses);
     }
 
-    pub(crate) fn set_down(&self, down: Down) {
+    pub(crate) fn set_down(&self, mut down: Down) {
+        down.sort_unstable();
         self.orders
             .send_if_modified(|orders| std::mem::replace(&mut orders.down, down) != orders.down);
     }
@@ -278,7 +280,7 @@ impl AddressCheck {
     }
 
     fn is_down(&self) -> bool {
-        self.orders.borrow().down.contains(&self.address)
+        (self.orders.borrow().down.binary_search(&self.address)).is_ok()
     }
 
     /// Starts the task that asks the agent, if there is one. While the agent can't be reached,
