@@ -1182,6 +1182,14 @@ mod tests {
     }
 
     #[test]
+    fn a_check_counts_for_an_address_that_waits_to_replace_the_present_ones() {
+        let mut backend = backend(&[(1, 0, 1)]);
+        backend.look_up(&[(2, 0, 1)]);
+        let counts = [1, 2, 3].map(|host| backend.has_endpoint(Some(address(host))));
+        assert_eq!(counts, [true, true, false]);
+    }
+
+    #[test]
     fn a_name_without_an_address_is_down_until_an_address_is_up() {
         let mut backend = Backend::new(&settings(Duration::ZERO));
         assert!(!backend.is_checked_in_current_sweep());

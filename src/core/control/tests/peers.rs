@@ -66,3 +66,34 @@ fn a_reload_needs_a_new_guard_if_it_removes_a_vip_but_not_for_a_priority() {
     node.reload(settings);
     assert!(node.core.vips.take_needs_new_guard());
 }
+
+#[test]
+fn a_stored_drain_applies_once_another_node_can_hold_this_very_vip() {
+    let of_other_vip = VipAdvertisement {
+        vip: VipId(2),
+        ..backup()
+    };
+    let ineligible = VipAdvertisement {
+        state: VipState::Initialize,
+        ineligibility: Some(Cause::Ineligible),
+        ..backup()
+    };
+    for (other, state) in [
+        (of_other_vip, AdminState::Ready),
+        (ineligible, AdminState::Ready),
+        (backup(), AdminState::Drain),
+    ] {
+        let start = || TestNode::holding(settings(101, &["web1"], &[]));
+        let (mut earlier, mut node) = (start(), start());
+        let own = OverrideTarget::Node { node: "ha1".into() };
+        let drain = commands::command("", own, OverrideValue::State(AdminState::Drain));
+        earlier.give(&drain.forced()).unwrap();
+        let disk = crate::StoredOverrides::new(earlier.core.overrides(), earlier.now, 1);
+        node.core.load_overrides(disk, node.now, 1);
+        node.run_beside(other, Duration::from_secs(1));
+        node.handle(Input::Node(NodeInput::Synced));
+        node.run_beside(other, Duration::from_secs(1));
+        let applied = node.core.overrides().node_state("ha1", node.now);
+        assert_eq!(applied, state, "{other:?}");
+    }
+}

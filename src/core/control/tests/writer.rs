@@ -24,39 +24,42 @@ impl TestNode {
 
     /// The same with a proxy that has `closed` so many connections for a choice.
     fn count_changes_of_writer(&mut self, up: &[&str], busy: &str, closed: u64) -> usize {
+        (0..30).map(|_| self.run_one_step(up, busy, closed)).sum()
+    }
+
+    /// Returns the number of changes of the writer.
+    fn run_one_step(&mut self, up: &[&str], busy: &str, closed: u64) -> usize {
         let mut changes = 0;
-        for _ in 0..30 {
-            for (host, name) in (1..).zip(NAMES) {
-                self.check_address(name, host, up.contains(&name));
-            }
-            for output in std::mem::take(&mut self.outputs) {
-                let reply = match output {
-                    Output::ConfirmPool { service, request } => WriterInput::PoolConfirmed {
-                        service,
-                        request,
-                        connections: closed,
-                    },
-                    Output::CountWriterClients { service } => WriterInput::ClientsCounted {
-                        service,
-                        backends: vec![BackendClients {
-                            backend: backend(busy),
-                            open: 1,
-                            begun: 1,
-                        }],
-                    },
-                    other => {
-                        changes += usize::from(matches!(other, Output::WriterChanged(_)));
-                        continue;
-                    }
-                };
-                self.handle(Input::Writer(reply));
-            }
-            let plan = self.core.plan_writer(self.now, 1);
-            for (target, entry) in plan.into_iter().flat_map(|plan| plan.entries) {
-                self.handle(Input::Command { target, entry });
-            }
-            self.run_for(Duration::from_millis(100));
+        for (host, name) in (1..).zip(NAMES) {
+            self.check_address(name, host, up.contains(&name));
         }
+        for output in std::mem::take(&mut self.outputs) {
+            let reply = match output {
+                Output::ConfirmPool { service, request } => WriterInput::PoolConfirmed {
+                    service,
+                    request,
+                    connections: closed,
+                },
+                Output::CountWriterClients { service } => WriterInput::ClientsCounted {
+                    service,
+                    backends: vec![BackendClients {
+                        backend: backend(busy),
+                        open: 1,
+                        begun: 1,
+                    }],
+                },
+                other => {
+                    changes += usize::from(matches!(other, Output::WriterChanged(_)));
+                    continue;
+                }
+            };
+            self.handle(Input::Writer(reply));
+        }
+        let plan = self.core.plan_writer(self.now, 1);
+        for (target, entry) in plan.into_iter().flat_map(|plan| plan.entries) {
+            self.handle(Input::Command { target, entry });
+        }
+        self.run_for(Duration::from_millis(100));
         changes
     }
 
@@ -154,5 +157,36 @@ fn the_first_choice_is_an_event_only_if_it_closes_connections_and_none_ends_befo
         node.reload(file(Balance::Single, false));
         assert!(!node.core.observe(node.now).services[0].pool.closes_lost);
         assert_eq!(node.count_changes_of_writer(&NAMES, "a", closed), events);
+    }
+}
+
+#[test]
+fn the_first_choice_passes_over_a_server_only_if_most_nodes_find_it_down() {
+    use Verdict::{Down, Up};
+    for (own, other, writer) in [
+        (Up, Down, Some("a")),
+        (Down, Up, None),
+        (Down, Down, Some("b")),
+    ] {
+        let mut node = TestNode::holding(settings(100, &NAMES, &[]));
+        node.reload(file(Balance::default(), false));
+        let up = &NAMES[usize::from(own == Down)..];
+        node.run_with_servers(up, "none");
+        let meet = |node: &mut TestNode| {
+            node.receive_from(2, 2, |_| {});
+            node.handle(Input::Health(HealthInput::HealthViews {
+                member: MemberId(2),
+                service: WEB,
+                verdicts: vec![other, Up, Up],
+            }));
+        };
+        meet(&mut node);
+        node.reload(file(Balance::Single, false));
+        for _ in 0..30 {
+            meet(&mut node);
+            node.run_one_step(up, "none", 0);
+        }
+        let chosen = node.core.services()[0].writer().map(Backend::name);
+        assert_eq!(chosen, writer, "{own:?} and {other:?}");
     }
 }
