@@ -244,6 +244,30 @@ async fn a_restarted_node_replaces_its_values_even_if_its_clock_was_set_back() {
     .await;
 }
 
+/// Without the rewriting of digests in `codec.rs`, the nodes pass each dead instance on for ever.
+#[tokio::test(start_paused = true)]
+async fn the_datagrams_do_not_grow_while_the_nodes_keep_restarting() {
+    const INTERVAL: Duration = Duration::from_secs(10);
+    let network = Network::new();
+    let mut peers = start_nodes(&network, 3);
+    let mut longest = Vec::new();
+    for round in 0..60_u8 {
+        let at = usize::from(round % 3);
+        drop(peers.remove(at));
+        let restarted = start_with(&network, round % 3 + 1, |settings, clock| {
+            settings.incarnation = Incarnation([100 + round; 16]);
+            *clock += u64::from(round + 1) * INTERVAL.as_millis() as u64;
+        });
+        peers.insert(at, restarted);
+        network.start_recording();
+        sleep(INTERVAL).await;
+        let received = network.stop_recording(round % 3 + 1);
+        longest.push(received.iter().map(|(_, bytes)| bytes.len()).max().unwrap());
+    }
+    let [early, late] = [&longest[..15], &longest[45..]].map(|some| *some.iter().max().unwrap());
+    assert!(late < early * 5 / 4, "{longest:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn two_nodes_with_the_same_name_are_both_told() {
     let network = Network::new();
