@@ -530,6 +530,12 @@ impl Proxy {
             .unwrap_or_else(PoisonError::into_inner) = forwarded;
     }
 
+    /// See [`Forwarded::in_use`].
+    pub fn forwarded_endpoints(&self) -> Option<BTreeSet<EndpointId>> {
+        let forwarded = self.forwarded.lock();
+        (forwarded.unwrap_or_else(PoisonError::into_inner).in_use).clone()
+    }
+
     /// How often the event loop of each worker has run. A healthy worker's count grows at least
     /// once per second.
     pub fn loop_counts(&self) -> Vec<u64> {

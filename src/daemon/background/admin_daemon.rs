@@ -161,6 +161,11 @@ impl Daemon for AdminDaemon {
         spawn(async { Some(clients.connections(filter).await) })
     }
 
+    fn is_unforwarded(&self, target: OverrideTarget) -> oneshot::Receiver<bool> {
+        let clients = self.clients.clone();
+        spawn(async move { Some(clients.is_unforwarded(target).await) })
+    }
+
     fn clients(&self, filter: ClientFilter) -> oneshot::Receiver<Listed<ClientList>> {
         let clients = self.clients.clone();
         spawn(async { Some(clients.clients(filter).await) })

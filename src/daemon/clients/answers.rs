@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::setup::Node;
 use chinthe_config::IpNet;
-use chinthe_core::ServiceId;
+use chinthe_core::{EndpointId, OverrideTarget, ServiceId};
 use chinthe_privileged::clock;
 use chinthe_proxy::{OpenConnection, Proxy};
 use chinthe_report::status::{
@@ -32,6 +32,8 @@ pub(super) enum Question {
         network: IpNet,
         service: Option<String>,
     },
+    /// Is it certain that the kernel forwards no connection to this drained backend or address?
+    Unforwarded(OverrideTarget),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -39,6 +41,7 @@ pub(super) enum Answer {
     Connections(ConnectionList),
     Clients(ClientList),
     Ended(u64),
+    Unforwarded(bool),
 }
 
 /// `None` if a worker doesn't answer.
@@ -50,7 +53,17 @@ pub(super) fn answer(question: &Question, proxy: &Proxy, node: &Node) -> Option<
             let service = service.as_deref().map(service_id);
             Answer::Ended(proxy.count_ended(*network, service, WORKER_TIMEOUT)?)
         }
+        Question::Unforwarded(target) => Answer::Unforwarded(is_unforwarded(target, proxy, node)),
     })
+}
+
+fn is_unforwarded(target: &OverrideTarget, proxy: &Proxy, node: &Node) -> bool {
+    let named = node.config.forwarded_services().flat_map(|service| {
+        (service.backends.iter()).filter(|one| target.names_backend(&service.name, &one.name))
+    });
+    let named: BTreeSet<_> = named.map(|backend| backend.id).collect();
+    let is_named = |one: &EndpointId| named.contains(&one.backend) && target.covers(one.address);
+    (proxy.forwarded_endpoints()).is_some_and(|in_use| !in_use.iter().any(is_named))
 }
 
 /// Whether the filter selects a client of a service.

@@ -14,6 +14,7 @@ use crate::cluster_link::ClusterLink;
 use crate::setup::errors::find_name;
 use chinthe_cluster::{NoAnswer, Subject};
 use chinthe_config::{Config, Failure, IpNet, Service, is_admitted};
+use chinthe_core::OverrideTarget;
 use chinthe_report::admin::{Listed, OverrideRefused, QUESTION_TIMEOUT, network_text};
 use chinthe_report::exchange::connections;
 use chinthe_report::reporter::{Published, StatusObserver};
@@ -116,6 +117,13 @@ impl ClusterClients {
         list.not_relayed.retain(|name| filter.has_service(name));
         list.missing = replies.missing;
         Ok(list)
+    }
+
+    /// Whether all running nodes confirm that their kernel forwards no connection to the drained `target`.
+    pub(crate) async fn is_unforwarded(&self, target: OverrideTarget) -> bool {
+        let replies = self.ask(Question::Unforwarded(target), None).await;
+        let confirms = |answer: &Answer| matches!(answer, Answer::Unforwarded(true));
+        replies.silent.is_empty() && replies.answers.iter().all(confirms)
     }
 
     /// Refuses the block of a network that has all present clients of a service. A wrong prefix length,

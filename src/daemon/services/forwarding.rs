@@ -16,8 +16,8 @@ use chinthe_config::{Config, Failure, Node, Service};
 use chinthe_core::NodeInput;
 use chinthe_core::forwarder_watchdog::ForwarderWatchdog;
 use chinthe_core::{
-    self as core, BackendId, Endpoint, Input, Members, ServiceId, Time, Transfers, Vips,
-    timing::Timing,
+    self as core, BackendId, Endpoint, EndpointId, Input, Members, ServiceId, Time, Transfers,
+    Vips, timing::Timing,
 };
 use chinthe_privileged::forwarding::{
     Admission, BackendConnectionCount, DesiredState, DroppingChain, ForwardFirewall, Forwarder,
@@ -153,7 +153,7 @@ impl KernelForwarding {
         config: &Config,
         node: &str,
     ) {
-        let mut retired = std::mem::take(&mut self.desired.frontends);
+        let before = std::mem::take(&mut self.desired.frontends);
         self.add_frontends(backends, config, node);
         self.configured = self.desired.frontends.len();
         let configured: BTreeSet<_> = self
@@ -162,14 +162,15 @@ impl KernelForwarding {
             .iter()
             .map(|frontend| frontend.address)
             .collect();
-        retired.retain(|frontend| !configured.contains(&frontend.address));
+        let retired = (before.iter()).filter(|frontend| !configured.contains(&frontend.address));
         self.desired
             .frontends
-            .extend(retired.into_iter().map(|frontend| Frontend {
+            .extend(retired.map(|frontend| Frontend {
                 backends: Vec::new(),
                 has_unchecked: false,
-                ..frontend
+                ..frontend.clone()
             }));
+        self.desired.revision += u64::from(self.desired.frontends != before);
     }
 
     fn add_frontends(&mut self, backends: &core::Services, config: &Config, node: &str) {
@@ -196,7 +197,10 @@ impl KernelForwarding {
             let id = service.id;
             let pool = pools.get(&id).unwrap_or(&nowhere);
             let mut all_backends = BTreeSet::new();
-            for (backend, address) in backends.get(id).into_iter().flat_map(backend_addresses) {
+            let servers: Vec<_> = (backends.get(id).into_iter())
+                .flat_map(backend_addresses)
+                .collect();
+            for &(backend, address) in &servers {
                 // Leave out backends that are on a node of the cluster. `chinthe check` can't find
                 // all of them, because a backend can have a DNS name, and a node can have several
                 // addresses.
@@ -229,10 +233,9 @@ impl KernelForwarding {
             let mut backends = chinthe_proxy::turns(pool);
             backends.retain(|backend| all_backends.contains(backend));
             for address in frontend_addresses(service, config) {
-                let owners = pool
-                    .targets
-                    .iter()
-                    .map(|target| ((address, target.address), (id, target.backend)));
+                // Also a drained backend can have connections, from before this daemon's start.
+                let owners =
+                    (servers.iter()).map(|&(backend, server)| ((address, server), (id, backend)));
                 self.owners.extend(owners);
                 self.desired.frontends.push(Frontend {
                     address,
@@ -516,11 +519,24 @@ impl KernelForwarding {
                 counts.backends.entry(*owner).or_default().open += count.open;
                 *counts
                     .open
-                    .entry(chinthe_core::EndpointId::new(count.backend, owner.1))
+                    .entry(EndpointId::new(count.backend, owner.1))
                     .or_default() += count.open;
             }
         }
+        counts.in_use = self.endpoints_in_use();
         counts
+    }
+
+    /// See [`Forwarded::in_use`]. Replicas count too, because no node holds a VIP during its move.
+    fn endpoints_in_use(&self) -> Option<BTreeSet<EndpointId>> {
+        let is_complete = self.state.missing.is_none()
+            && self.state.counted_revision == Some(self.desired.revision);
+        let open = self.state.counts.iter().filter(|count| count.open > 0);
+        let endpoints = open.filter_map(|count| {
+            let (_, backend) = self.owners.get(&(count.frontend, count.backend))?;
+            Some(EndpointId::new(count.backend, *backend))
+        });
+        is_complete.then(|| endpoints.collect())
     }
 
     /// The state of the kernel's forwarding for the node's status. `None` if no service has
@@ -754,6 +770,46 @@ mod tests {
             forwarding.desired.interfaces,
             ["eth1".to_owned(), "eth2".to_owned()].into()
         );
+    }
+
+    #[test]
+    fn a_backend_without_new_clients_is_in_use_by_the_counts_of_the_latest_rules() {
+        let (config, identity, core) = example::started(
+            "[cluster]\nname = 'a'\nseeds = []\n\
+             [[vip]]\nname = 'one'\naddress = '192.0.2.69'\ninterface = 'eth1'\n\
+             [[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nforward = 'kernel'\n\
+             [[service.backend]]\nname = 'a'\naddress = '198.51.100.1:53'\n",
+        );
+        let backend = "198.51.100.1:53".parse().unwrap();
+        let endpoint = EndpointId::new(backend, core.services()[0].backends()[0].id());
+        let mut forwarding = KernelForwarding::new(1);
+        for _ in 0..2 {
+            forwarding.recompute_desired_state(core.services(), &config, &identity.name);
+        }
+        assert_eq!(forwarding.desired.frontends[0].backends, []);
+        let refused = Some(ForwardingObstacle::forwarder_still_starting());
+        for (open, counted_revision, missing, expected) in [
+            (1, Some(1), None, Some([endpoint].into())),
+            (0, Some(1), None, Some([].into())),
+            (0, Some(0), None, None),
+            (0, None, None, None),
+            (0, Some(1), refused, None),
+        ] {
+            let counts = vec![BackendConnectionCount {
+                frontend: "192.0.2.69:53".parse().unwrap(),
+                backend,
+                open,
+                begun: 0,
+            }];
+            let state = ForwarderState {
+                missing,
+                counts,
+                counted_revision,
+                ..ForwarderState::default()
+            };
+            forwarding.record_reported_state(state, Time::ZERO);
+            assert_eq!(forwarding.connection_counts().in_use, expected);
+        }
     }
 
     #[test]

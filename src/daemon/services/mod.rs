@@ -289,6 +289,9 @@ impl Services {
         self.backups.follow_pools(&self.proxy, backends);
         self.forwarding
             .recompute_desired_state(backends, &node.config, &node.identity.name);
+        if self.forwarding.needs_kernel_rules() {
+            self.pass_external_counts_to_proxy();
+        }
         let pause = (clock::now().since(started_at) * POOLS_PAUSE_FACTOR).min(LONGEST_POOLS_PAUSE);
         self.has_outdated_pools = false;
         self.may_update_pools_at = started_at + pause;

@@ -88,6 +88,16 @@ impl DesiredState {
         (LIFETIME.saturating_sub(time_left) > timeout).then_some(ConntrackRepair::Remove)
     }
 
+    /// Whether a backend that gets no new connections has answered this client's SYN. The connection
+    /// counts only after the client's ACK.
+    pub(super) fn is_late_handshake(&self, entry: &ConntrackEntry) -> bool {
+        entry.state == EntryState::Opening
+            && entry.is_replied
+            && self
+                .held_frontend(entry.key.frontend)
+                .is_some_and(|own| !own.backends.contains(&entry.destination))
+    }
+
     /// Whether another program's NAT rule has translated a connection that the forwarder's rules
     /// should have translated. No other node can continue such a connection.
     pub(super) fn is_translated_by_other_program(&self, entry: &ConntrackEntry) -> bool {

@@ -95,21 +95,26 @@ impl ForwarderProcess {
                     .reset_lost_connections(desired, |key| replica.is_unknown_at_held_vip(key));
             }
             self.apply_conntrack_changes(BACKLOG_PER_ITERATION)?;
-            let missing = self.refusal.as_ref().or(self.rules.missing.as_ref());
-            self.reporter.send_due_reports(
-                &self.channel,
-                &mut self.reconciler,
-                missing,
-                Instant::now(),
-            );
+            self.send_due_reports();
             if self.reconciler.is_comparison_due(Instant::now()) {
                 self.reconcile_with_conntrack_dump()?;
+                self.send_due_reports();
             }
             self.remove_closed_connections()?;
             if !self.reconciler.replica.has_kernel_change_backlog() {
                 self.wait_for_events()?;
             }
         }
+    }
+
+    fn send_due_reports(&mut self) {
+        let missing = self.refusal.as_ref().or(self.rules.missing.as_ref());
+        self.reporter.send_due_reports(
+            &self.channel,
+            &mut self.reconciler,
+            missing,
+            Instant::now(),
+        );
     }
 
     /// After the daemon's death, waits for the longest lifetime of the VIPs' addresses, and then

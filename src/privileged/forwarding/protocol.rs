@@ -17,6 +17,8 @@ pub struct DesiredState {
     pub instance: u8,
     /// The VIPs and ports of the services that the kernel forwards, each with its backends.
     pub frontends: Vec<Frontend>,
+    /// Grows with each change of `frontends`.
+    pub revision: u64,
     /// The interfaces of the VIPs.
     pub interfaces: BTreeSet<String>,
     /// The node addresses of the peers that get replicas of the connections.
@@ -133,6 +135,9 @@ pub struct ForwarderState {
     pub unconfirmed: u64,
     /// The connections of each frontend to each backend.
     pub counts: Vec<BackendConnectionCount>,
+    /// `counts` has all connections to the backends that get no new ones in this
+    /// [revision](DesiredState::revision). `None` while some may still be in their handshake.
+    pub counted_revision: Option<u64>,
 }
 
 /// The reason why the kernel can't forward, such as a missing setting or module.

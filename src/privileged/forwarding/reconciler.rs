@@ -52,6 +52,8 @@ pub(super) struct ConntrackReconciler {
     /// The connections whose conntrack entry the kernel has refused twice. Another client has got
     /// the source port, or a backend's packet has created an entry before the rules existed.
     pub(super) port_conflicts: Vec<Connection>,
+    /// A backend that gets no new connections may have some that are not counted yet.
+    may_have_uncounted: bool,
 }
 
 /// The irregularities that have been seen in conntrack since the last comparison with a dump, such
@@ -76,6 +78,7 @@ pub(super) struct DumpComparison {
     findings: ConntrackAnomalies,
     /// The connections that the forwarder has as open, but that the conntrack dump lacks.
     missing: Vec<Connection>,
+    has_late_handshake: bool,
 }
 
 impl ConntrackReconciler {
@@ -90,7 +93,13 @@ impl ConntrackReconciler {
             overridden: None,
             has_closed_connections: false,
             port_conflicts: Vec::new(),
+            may_have_uncounted: true,
         }
+    }
+
+    /// See [`ForwarderState::counted_revision`](super::ForwarderState::counted_revision).
+    pub(super) fn counted_revision(&self) -> Option<u64> {
+        (!self.may_have_uncounted).then_some(self.desired.revision)
     }
 
     /// A frontend with connections that a rule of another program has translated.
@@ -110,13 +119,15 @@ impl ConntrackReconciler {
         let has_other_frontends = self.replica.set_frontends(frontends.collect());
         self.replica.set_held_vips(&desired.held, now);
 
+        let has_other_rules = !desired.held_frontends().eq(self.desired.held_frontends());
+        self.may_have_uncounted |= has_other_rules;
         if !self.desired.held.is_subset(&desired.held) {
             // This node has released a VIP. Its entries are replicas now, but still have the
             // timeouts that their last packets set. Compare after a delay, because more packets are
             // on their way.
             self.has_closed_connections = true;
             self.compare_at = now + RESYNC_DELAY;
-        } else if !desired.held_frontends().eq(self.desired.held_frontends()) {
+        } else if has_other_rules {
             self.compare_at = now;
         }
         self.desired = desired;
@@ -224,6 +235,7 @@ impl ConntrackReconciler {
             began,
             findings,
             missing,
+            has_late_handshake: dump.iter().any(|one| self.desired.is_late_handshake(one)),
         }
     }
 
@@ -234,7 +246,9 @@ impl ConntrackReconciler {
             began,
             findings,
             missing,
+            has_late_handshake,
         } = comparison;
+        self.may_have_uncounted = has_late_handshake;
         // No event has explained why these entries are missing. If another program has deleted
         // entries, assume that it has deleted these too, so that they are added again. Otherwise
         // they have expired.
@@ -454,6 +468,39 @@ mod tests {
             assert!(!reconciler.set_desired(changed, own_addresses(), now));
             assert_eq!(reconciler.is_comparison_due(now), is_holder);
         }
+    }
+
+    #[test]
+    fn the_counts_of_a_drained_backend_are_complete_when_a_dump_has_no_handshake_with_it() {
+        let handshake = |is_replied| ConntrackEntry {
+            is_replied,
+            ..entry(connection(1), EntryState::Opening)
+        };
+        let counted_after = |reconciler: &mut ConntrackReconciler, dump: ConntrackEntry| {
+            let now = Instant::now();
+            let comparison = reconciler.begin_comparison(&[dump], own_addresses(), now);
+            reconciler.finish_comparison(comparison, now);
+            reconciler.counted_revision()
+        };
+        let drained = |is_holder| {
+            let mut drained = desired(is_holder);
+            drained.frontends[0].backends.clear();
+            drained.revision = 1;
+            drained
+        };
+        let (mut holder, now) = started(true, &[]);
+        assert_eq!(counted_after(&mut holder, handshake(true)), Some(0));
+        holder.set_desired(drained(true), own_addresses(), now);
+        assert_eq!(holder.counted_revision(), None);
+        assert_eq!(counted_after(&mut holder, handshake(true)), None);
+        assert_eq!(counted_after(&mut holder, handshake(false)), Some(1));
+        let open = ConntrackEntry::of(connection(1));
+        assert_eq!(counted_after(&mut holder, open), Some(1));
+
+        let (mut backup, now) = started(false, &[]);
+        backup.set_desired(drained(false), own_addresses(), now);
+        assert_eq!(backup.counted_revision(), Some(1));
+        assert_eq!(ConntrackReconciler::new(now).counted_revision(), None);
     }
 
     #[test]

@@ -56,6 +56,7 @@ impl Reporter {
         now: Instant,
     ) {
         let overridden = reconciler.frontend_with_foreign_nat();
+        let counted_revision = reconciler.counted_revision();
         let replica = &mut reconciler.replica;
         for (to, message) in replica.take_due_messages(now) {
             // If the daemon's socket is full, the message is lost, and the stream retransmits it.
@@ -70,6 +71,7 @@ impl Reporter {
             delay: replica.replication_delay(now),
             unconfirmed: replica.unconfirmed_change_count() as u64,
             counts: replica.counts_by_backend(),
+            counted_revision,
         };
         if self.is_state_report_due(&state, now)
             && channel
@@ -121,11 +123,12 @@ impl Reporter {
         }
     }
 
-    /// Whether `state` has to be reported now. A change that affects the election is reported at
-    /// once, other changes after `COUNT_INTERVAL`.
+    /// Whether `state` has to be reported now. A change for which the election or a command
+    /// waits is reported at once, other changes after `COUNT_INTERVAL`.
     fn is_state_report_due(&self, state: &ForwarderState, now: Instant) -> bool {
         self.last_state.as_ref().is_none_or(|(last, sent_at)| {
             let is_urgent = last.missing != state.missing
+                || last.counted_revision != state.counted_revision
                 || last.transfers.received != state.transfers.received
                 || last.transfers.confirmed != state.transfers.confirmed;
             is_urgent || (last != state && now.duration_since(*sent_at) >= COUNT_INTERVAL)
@@ -138,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_for_the_election_is_reported_at_once_and_new_numbers_later() {
+    fn a_change_for_the_election_or_a_command_is_reported_at_once_and_new_numbers_later() {
         let now = Instant::now();
         let last = ForwarderState::default();
         let mut reporter = Reporter::new(None, now);
@@ -154,10 +157,16 @@ mod tests {
             unconfirmed: 1,
             ..last.clone()
         };
-        let due_at = |at| {
-            [&last, &synced, &failed, &counted].map(|state| reporter.is_state_report_due(state, at))
+        let complete = ForwarderState {
+            counted_revision: Some(1),
+            ..last.clone()
         };
-        assert_eq!(due_at(now), [false, true, true, false]);
-        assert_eq!(due_at(now + COUNT_INTERVAL), [false, true, true, true]);
+        let states = [&last, &synced, &failed, &complete, &counted];
+        let due_at = |at| states.map(|state| reporter.is_state_report_due(state, at));
+        assert_eq!(due_at(now), [false, true, true, true, false]);
+        assert_eq!(
+            due_at(now + COUNT_INTERVAL),
+            [false, true, true, true, true]
+        );
     }
 }

@@ -172,6 +172,9 @@ pub struct Forwarded {
     pub backends: BTreeMap<(ServiceId, BackendId), Traffic>,
     /// The open connections of each address.
     pub open: BTreeMap<EndpointId, u64>,
+    /// The addresses with connections of any node. `None` while the list may lack one that gets no new
+    /// clients.
+    pub in_use: Option<BTreeSet<EndpointId>>,
 }
 
 /// The numbers of one backend or address.

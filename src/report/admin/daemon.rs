@@ -19,6 +19,7 @@ use crate::status::{
 };
 use crate::telemetry::MetricsFormat;
 use chinthe_config::{Access, ErrorReport, Token};
+use chinthe_core::OverrideTarget;
 
 /// The daemon as the admin server uses it. The methods run on the server's thread and must not
 /// block. If the daemon is too busy for a change, it drops the sender of the result. `operator`
@@ -71,6 +72,10 @@ pub trait Daemon {
     fn metrics(&self, format: MetricsFormat, requests: RequestCounts) -> Vec<String>;
     /// The open connections of all nodes.
     fn connections(&self, _filter: ClientFilter) -> oneshot::Receiver<Listed<ConnectionList>> {
+        oneshot::channel().1
+    }
+    /// Whether all nodes confirm that their kernel forwards no connection to this drained backend or address.
+    fn is_unforwarded(&self, _target: OverrideTarget) -> oneshot::Receiver<bool> {
         oneshot::channel().1
     }
     /// The busiest and the refused clients of all nodes.

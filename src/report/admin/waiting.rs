@@ -98,7 +98,9 @@ async fn search_lists(target: &OverrideTarget, status: &Status, daemon: &dyn Dae
         .services
         .iter()
         .filter(|one| !one.backends.is_empty());
-    if services.any(|service| service.is_forwarded) {
+    if services.any(|service| service.is_forwarded)
+        && daemon.is_unforwarded(target.clone()).await != Ok(true)
+    {
         return Listed::Unknown;
     }
     let Ok(Ok(list)) = daemon.connections(filter).await else {
@@ -106,13 +108,7 @@ async fn search_lists(target: &OverrideTarget, status: &Status, daemon: &dyn Dae
     };
     let is_own = |one: &&Connection| {
         let service = one.service.as_deref().unwrap_or_default();
-        let has_address = match target {
-            OverrideTarget::Address { address, .. } => one.backend_address.is_some_and(|used| {
-                used.ip() == address.ip() && [0, used.port()].contains(&address.port())
-            }),
-            _ => true,
-        };
-        has_address
+        one.backend_address.is_some_and(|used| target.covers(used))
             && one
                 .backend
                 .as_ref()

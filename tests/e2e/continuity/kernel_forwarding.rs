@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{
     ConfigSource, Lab, LabError, Machine, Node, SESSIONS_PORT, Sandbox, Sessions, TARGET,
+    holds_within,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, SockAddr, Socket, Type};
@@ -17,6 +18,7 @@ use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, 
 use crate::support::echo::{ask_within, assert_all_survive, listen_on, serve_echo};
 use crate::support::edit::Edit;
 use crate::support::firewall::nft;
+use crate::support::forwarded;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
@@ -37,6 +39,7 @@ pub(super) const TESTS: &[Test] = &[
         .long(),
     test_fn!(busy_connections_continue_through_two_moves_and_a_power_off).long(),
     test_fn!(a_drained_backend_gets_no_reset_for_a_connection_without_a_copy).long(),
+    test_fn!(a_drained_backend_is_in_use_until_its_connection_ends_also_after_an_upgrade).long(),
     test_fn!(new_connections_get_the_backends_in_turn),
     test_fn!(a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs).long(),
     test_fn!(a_host_that_forwards_nothing_is_named),
@@ -393,6 +396,35 @@ fn a_drained_backend_gets_no_reset_for_a_connection_without_a_copy(sandbox: Sand
         result.map_err(|error| error.kind()),
         Err(io::ErrorKind::TimedOut)
     );
+    Ok(())
+}
+
+fn a_drained_backend_is_in_use_until_its_connection_ends_also_after_an_upgrade(
+    sandbox: Sandbox,
+) -> Outcome {
+    let cluster = start(sandbox, 2)?;
+    let (ha1, ha2) = (cluster.node("ha1")?, cluster.node("ha2")?);
+    let is_used = || {
+        let usage = ha2.get("/api/v1/usage?backend=sessions/web1");
+        usage.map(|usage| !usage.contains(r#""open":0"#))
+    };
+    // The backends take turns, so one of these goes to web1.
+    let connect = || forwarded::connect(&cluster.lab, (VIP, SESSIONS_PORT).into());
+    let streams = [connect()?, connect()?];
+    ha2.command().args(["drain", "sessions/web1"]).succeed()?;
+    assert!(is_used()?);
+    for node in [ha2, ha1] {
+        node.command().arg("upgrade").succeed()?;
+    }
+    // The gossip still has the old daemon's count for a moment.
+    let is_unused = || is_used().is_ok_and(|is_used| !is_used);
+    assert!(!holds_within(Duration::from_secs(4), is_unused));
+    assert!(is_used()?);
+    streams.iter().try_for_each(forwarded::query)?;
+    drop(streams);
+    let wait = ["drain", "sessions/web1", "--wait"];
+    let printed = ha2.command().args(wait).succeed()?;
+    assert!(printed.ends_with("sessions/web1: 0\n"), "{printed}");
     Ok(())
 }
 

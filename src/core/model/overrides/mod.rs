@@ -125,6 +125,16 @@ impl OverrideTarget {
         }
     }
 
+    /// Whether the target, which names a backend, includes this address of it.
+    pub fn covers(&self, used: SocketAddr) -> bool {
+        match self {
+            Self::Address { address, .. } => {
+                used.ip() == address.ip() && [0, used.port()].contains(&address.port())
+            }
+            _ => true,
+        }
+    }
+
     /// The only service that the target concerns.
     pub fn service(&self) -> Option<&str> {
         match self {
