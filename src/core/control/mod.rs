@@ -44,7 +44,7 @@ use crate::overrides::OverrideSchedule;
 use crate::path_check_plan::PathCheckPlan;
 use crate::path_checks::PathCheckResults;
 use crate::policy::SuccessionOrder;
-use crate::services::{ObservedBackends, Services};
+use crate::services::{ObservedBackends, Services, check_min_backends};
 use crate::vip::{Holders, Surroundings, VipInput, VipInstance, Vips};
 use crate::waiting_clients::PeerConnectionLists;
 use crate::writer::{self, WriterPlan, Writers};
@@ -465,7 +465,8 @@ impl Core {
         let holders: Vec<_> = self.vips.iter().filter_map(holder_of).collect();
         for settings in &self.settings().services {
             if let Some(service) = self.services().get(settings.id) {
-                service.check_min_backends(
+                check_min_backends(
+                    service,
                     settings.min_backends,
                     command,
                     &holders,

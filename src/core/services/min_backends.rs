@@ -9,45 +9,43 @@ use crate::model::{
     OverrideValue, Verdict,
 };
 
-impl Service {
-    /// Refuses a `command` that takes a usable server out, and leaves fewer than `configured`. `holders`
-    /// are the nodes that hold a VIP. A `silent` server doesn't count among those that are left.
-    pub(crate) fn check_min_backends(
-        &self,
-        configured: Option<usize>,
-        command: &OverrideCommand,
-        holders: &[MemberId],
-        silent: &BTreeSet<EndpointId>,
-    ) -> Result<(), CommandRefusal> {
-        let (mut servers, mut left, mut unchecked, mut takes_usable) = (0, 0, 0, false);
-        for backend in self.backends() {
-            let mut changes: Vec<_> = command.changes().collect();
-            changes.retain(|(target, _)| target.names_backend(self.name(), backend.name()));
-            servers += backend.endpoints().len().max(1);
-            for endpoint in backend.endpoints() {
-                let id = (endpoint.address()).map(|address| EndpointId::new(address, backend.id()));
-                match health(backend, endpoint, holders) {
-                    Verdict::Down => {}
-                    _ if !is_in_service(backend, endpoint, &changes) => {
-                        takes_usable |= is_in_service(backend, endpoint, &[]);
-                    }
-                    _ if id.is_some_and(|id| silent.contains(&id)) => {}
-                    Verdict::Up => left += 1,
-                    Verdict::Unknown => unchecked += 1,
+/// Refuses a `command` that takes a usable server out, and leaves fewer than `configured`. `holders`
+/// are the nodes that hold a VIP. A `silent` server doesn't count among those that are left.
+pub(crate) fn check_min_backends(
+    service: &Service,
+    configured: Option<usize>,
+    command: &OverrideCommand,
+    holders: &[MemberId],
+    silent: &BTreeSet<EndpointId>,
+) -> Result<(), CommandRefusal> {
+    let (mut servers, mut left, mut unchecked, mut takes_usable) = (0, 0, 0, false);
+    for backend in service.backends() {
+        let mut changes: Vec<_> = command.changes().collect();
+        changes.retain(|(target, _)| target.names_backend(service.name(), backend.name()));
+        servers += backend.endpoints().len().max(1);
+        for endpoint in backend.endpoints() {
+            let id = (endpoint.address()).map(|address| EndpointId::new(address, backend.id()));
+            match health(backend, endpoint, holders) {
+                Verdict::Down => {}
+                _ if !is_in_service(backend, endpoint, &changes) => {
+                    takes_usable |= is_in_service(backend, endpoint, &[]);
                 }
+                _ if id.is_some_and(|id| silent.contains(&id)) => {}
+                Verdict::Up => left += 1,
+                Verdict::Unknown => unchecked += 1,
             }
         }
-        let needed = configured.unwrap_or(usize::from(servers > 1));
-        if !takes_usable || left >= needed {
-            return Ok(());
-        }
-        Err(CommandRefusal::TooFewServers {
-            service: self.name().into(),
-            left,
-            needed,
-            may_pass: left + unchecked >= needed,
-        })
     }
+    let needed = configured.unwrap_or(usize::from(servers > 1));
+    if !takes_usable || left >= needed {
+        return Ok(());
+    }
+    Err(CommandRefusal::TooFewServers {
+        service: service.name().into(),
+        left,
+        needed,
+        may_pass: left + unchecked >= needed,
+    })
 }
 
 /// Whether operators and agents let a server get clients, after these `changes` of its backend.

@@ -24,9 +24,11 @@ pub(crate) use self::endpoint::CheckRun;
 pub use self::endpoint::Endpoint;
 pub use self::health::Health;
 pub use self::input::HealthInput;
+pub(crate) use self::min_backends::check_min_backends;
 pub use self::observation::{
     BackendObservation, CheckObservation, EndpointObservation, ObservedBackends, ServiceObservation,
 };
+pub(crate) use self::pool::holder_uses_other_backends;
 pub(crate) use self::reach::Peers;
 pub use self::set::Services;
 pub use self::single::{Admission, WriterUse};
@@ -186,6 +188,19 @@ impl Service {
 
     fn change_backends(&mut self, mut change: impl FnMut(&mut Backend)) {
         (0..self.backends.len()).for_each(|position| self.change_backend(position, &mut change));
+    }
+
+    /// The pool, which is built once after each change of a backend.
+    fn pool(&self, settings: &ServiceSettings) -> Arc<Pool> {
+        Arc::clone(self.pool.get_or_init(|| self.build_pool(settings).into()))
+    }
+
+    fn build_pool(&self, settings: &ServiceSettings) -> Pool {
+        if self.is_single() {
+            self.build_pool_of_writer(settings)
+        } else {
+            pool::build_pool(&self.backends, settings)
+        }
     }
 
     /// The service's id.

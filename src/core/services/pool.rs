@@ -5,10 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Backend, Endpoint, Service};
+use super::{Backend, Endpoint};
 use crate::model::{
     AdminState, BackendAddress, Balance, EndpointId, EndpointState, MemberId, Pool, PoolTarget,
     ServiceSettings, Verdict,
@@ -17,148 +16,131 @@ use crate::model::{
 /// The placeholder address of a backend whose DNS name is not resolved yet.
 const UNRESOLVED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-impl Service {
-    /// The pool, which is built once after each change of a backend.
-    pub(super) fn pool(&self, settings: &ServiceSettings) -> Arc<Pool> {
-        Arc::clone(self.pool.get_or_init(|| self.build_pool(settings).into()))
-    }
+/// The groups of backends that get clients together, in the order of their use: first all
+/// regular backends, and then each backup on its own.
+fn groups_in_failover_order(backends: &[Backend]) -> impl Iterator<Item = Vec<&Backend>> {
+    let (backups, others): (Vec<_>, Vec<_>) = backends
+        .iter()
+        .partition(|backend| backend.settings().is_backup);
+    std::iter::once(others).chain(backups.into_iter().map(|backup| vec![backup]))
+}
 
-    /// The groups of backends that get clients together, in the order of their use: first all
-    /// regular backends, and then each backup on its own.
-    fn backend_groups_in_failover_order(&self) -> impl Iterator<Item = Vec<&Backend>> {
-        let (backups, others): (Vec<_>, Vec<_>) = self
-            .backends()
-            .iter()
-            .partition(|backend| backend.settings().is_backup);
-        std::iter::once(others).chain(backups.into_iter().map(|backup| vec![backup]))
-    }
-
-    /// Builds the pool: the backends that get the service's new clients. These are the regular
-    /// backends if one of them is up or unchecked, and otherwise the first such backup. A backend
-    /// that a failed connection has ejected still counts as up. Otherwise one client would go to a
-    /// backup and stay there, and a database would have two writers.
-    pub(crate) fn build_pool(&self, settings: &ServiceSettings) -> Pool {
-        if self.is_single() {
-            return self.build_pool_of_writer(settings);
-        }
-        let balance = settings.balance;
-        let mut groups = self.backend_groups_in_failover_order();
-        let chosen = groups
-            .by_ref()
-            .map(|group| build_pool_from_backends(&group, settings))
-            .find(|pool| {
-                !pool.targets.is_empty() || !pool.fallback.is_empty() || pool.has_unchecked
-            })
-            .unwrap_or_default();
-        let in_use = || chosen.targets.iter().chain(&chosen.fallback);
-        let has_returned =
-            settings.closes_when_backend_returns && in_use().any(|target| !target.is_unchecked);
-        let later = groups.flatten().map(Backend::id);
-        let replaced = if has_returned {
-            later.collect()
-        } else {
-            BTreeSet::new()
-        };
-        let backends = || self.backends().iter();
-        let mut ready = backends()
-            .filter(|backend| backend.admin_state() == AdminState::Ready)
-            .peekable();
-        // When a UDP backend's port is closed, only one session per second gets the ICMP error,
-        // which ejects the address. So the other sessions leave an ejected address too, if there is
-        // another one.
-        let is_ejected = |endpoint: &Endpoint| {
-            endpoint.verdict() == Verdict::Up && !endpoint.is_up_and_not_ejected()
-        };
-        let leaves_ejected = settings.is_udp
-            && !balance.keeps_backend_until_marked_down()
-            && !chosen.targets.is_empty();
-        // A map is built much faster from a list than entry by entry.
-        let mut endpoints = Vec::new();
-        let mut avoided = BTreeSet::new();
-        for backend in backends() {
-            for endpoint in backend.endpoints() {
-                let is_lost = backend.admin_state().max(endpoint.admin) == AdminState::Maint
-                    || endpoint.verdict() == Verdict::Down
-                    || leaves_ejected && is_ejected(endpoint);
-                let state = match (is_lost, replaced.contains(&backend.id())) {
-                    (false, false) => EndpointState::Alive,
-                    (true, false) => EndpointState::Lost,
-                    (_, true) => EndpointState::Replaced,
-                };
-                let id = endpoint
-                    .address()
-                    .map(|address| EndpointId::new(address, backend.id()));
-                endpoints.extend(id.zip(Some(state)));
-                if endpoint.needs_report_of_next_connect() {
-                    avoided.extend(id);
-                }
+/// Builds the pool: the backends that get the service's new clients. These are the regular
+/// backends if one of them is up or unchecked, and otherwise the first such backup. A backend
+/// that a failed connection has ejected still counts as up. Otherwise one client would go to a
+/// backup and stay there, and a database would have two writers.
+pub(super) fn build_pool(backends: &[Backend], settings: &ServiceSettings) -> Pool {
+    let balance = settings.balance;
+    let mut groups = groups_in_failover_order(backends);
+    let chosen = groups
+        .by_ref()
+        .map(|group| build_pool_from_backends(&group, settings))
+        .find(|pool| !pool.targets.is_empty() || !pool.fallback.is_empty() || pool.has_unchecked)
+        .unwrap_or_default();
+    let in_use = || chosen.targets.iter().chain(&chosen.fallback);
+    let has_returned =
+        settings.closes_when_backend_returns && in_use().any(|target| !target.is_unchecked);
+    let later = groups.flatten().map(Backend::id);
+    let replaced = if has_returned {
+        later.collect()
+    } else {
+        BTreeSet::new()
+    };
+    let mut ready = backends
+        .iter()
+        .filter(|backend| backend.admin_state() == AdminState::Ready)
+        .peekable();
+    // When a UDP backend's port is closed, only one session per second gets the ICMP error,
+    // which ejects the address. So the other sessions leave an ejected address too, if there is
+    // another one.
+    let is_ejected = |endpoint: &Endpoint| {
+        endpoint.verdict() == Verdict::Up && !endpoint.is_up_and_not_ejected()
+    };
+    let leaves_ejected =
+        settings.is_udp && !balance.keeps_backend_until_marked_down() && !chosen.targets.is_empty();
+    // A map is built much faster from a list than entry by entry.
+    let mut endpoints = Vec::new();
+    let mut avoided = BTreeSet::new();
+    for backend in backends {
+        for endpoint in backend.endpoints() {
+            let is_lost = backend.admin_state().max(endpoint.admin) == AdminState::Maint
+                || endpoint.verdict() == Verdict::Down
+                || leaves_ejected && is_ejected(endpoint);
+            let state = match (is_lost, replaced.contains(&backend.id())) {
+                (false, false) => EndpointState::Alive,
+                (true, false) => EndpointState::Lost,
+                (_, true) => EndpointState::Replaced,
+            };
+            let id = endpoint
+                .address()
+                .map(|address| EndpointId::new(address, backend.id()));
+            endpoints.extend(id.zip(Some(state)));
+            if endpoint.needs_report_of_next_connect() {
+                avoided.extend(id);
             }
         }
-        Pool {
-            balance,
-            verdict_time: self.time_to_mark_backends_down(&chosen),
-            endpoints: endpoints.into_iter().collect(),
-            avoided,
-            is_down: ready.peek().is_some()
-                && ready.all(|backend| backend.verdict() == Verdict::Down),
-            closes_lost: settings.closes_when_backend_down,
-            ..chosen
-        }
     }
-
-    /// Calculates [`Pool::verdict_time`]: how long the health checks may need to mark the backends
-    /// in use as down, or zero if no backend could replace them. Even a backend that is down counts
-    /// as a possible replacement, because a database replica fails its check until it is promoted.
-    pub(super) fn time_to_mark_backends_down(&self, pool: &Pool) -> Duration {
-        let targets = pool.selectable_targets(pool.balance.keeps_backend_until_marked_down());
-        let mut in_use: Vec<_> = targets.map(|target| target.backend).collect();
-        in_use.dedup();
-        in_use.sort_unstable();
-        let (used, others): (Vec<_>, Vec<_>) = self
-            .backends()
-            .iter()
-            .partition(|backend| in_use.binary_search(&backend.id()).is_ok());
-        let may_replace =
-            |backend: &&Backend| backend.admin_state() == AdminState::Ready && backend.weight() > 0;
-        // A sticky client uses one target, so each other one can replace it.
-        let has_next_target =
-            pool.balance.is_sticky() && pool.targets.len() + pool.fallback.len() > 1;
-        if !has_next_target && !others.iter().any(may_replace) {
-            return Duration::ZERO;
-        }
-        let times = used.iter().map(|backend| backend.settings().verdict_time);
-        times.max().unwrap_or_default()
+    Pool {
+        balance,
+        verdict_time: time_to_mark_backends_down(backends, &chosen),
+        endpoints: endpoints.into_iter().collect(),
+        avoided,
+        is_down: ready.peek().is_some() && ready.all(|backend| backend.verdict() == Verdict::Down),
+        closes_lost: settings.closes_when_backend_down,
+        ..chosen
     }
+}
 
-    /// Whether the VIP's `holder` sends clients to other backends than this node would, for example
-    /// to a backup instead of the primary. Only for a service that allows one writer, which is one
-    /// that closes connections both when a backend goes down and when one returns. `false` while
-    /// either node lacks a verdict.
-    pub(crate) fn holder_uses_other_backends(
-        &self,
-        settings: &ServiceSettings,
-        holder: MemberId,
-    ) -> bool {
-        if self.is_single()
-            || !(settings.closes_when_backend_down && settings.closes_when_backend_returns)
-        {
-            return false;
-        }
-        let group_in_use = |verdict: &dyn Fn(&Backend) -> Verdict| {
-            let has = |group: &[&Backend], wanted| {
-                group.iter().any(|backend| {
-                    backend.admin_state() == AdminState::Ready && verdict(backend) == wanted
-                })
-            };
-            let mut groups = self.backend_groups_in_failover_order().enumerate();
-            let (index, group) = groups
-                .find(|(_, group)| has(group, Verdict::Up) || has(group, Verdict::Unknown))?;
-            has(&group, Verdict::Up).then_some(index)
+/// Calculates [`Pool::verdict_time`]: how long the health checks may need to mark the backends
+/// in use as down, or zero if no backend could replace them. Even a backend that is down counts
+/// as a possible replacement, because a database replica fails its check until it is promoted.
+pub(super) fn time_to_mark_backends_down(backends: &[Backend], pool: &Pool) -> Duration {
+    let targets = pool.selectable_targets(pool.balance.keeps_backend_until_marked_down());
+    let mut in_use: Vec<_> = targets.map(|target| target.backend).collect();
+    in_use.dedup();
+    in_use.sort_unstable();
+    let (used, others): (Vec<_>, Vec<_>) = backends
+        .iter()
+        .partition(|backend| in_use.binary_search(&backend.id()).is_ok());
+    let may_replace =
+        |backend: &&Backend| backend.admin_state() == AdminState::Ready && backend.weight() > 0;
+    // A sticky client uses one target, so each other one can replace it.
+    let has_next_target = pool.balance.is_sticky() && pool.targets.len() + pool.fallback.len() > 1;
+    if !has_next_target && !others.iter().any(may_replace) {
+        return Duration::ZERO;
+    }
+    let times = used.iter().map(|backend| backend.settings().verdict_time);
+    times.max().unwrap_or_default()
+}
+
+/// Whether the VIP's `holder` sends clients to other backends than this node would, for example
+/// to a backup instead of the primary. Only for a service that allows one writer, which is one
+/// that closes connections both when a backend goes down and when one returns. `false` while
+/// either node lacks a verdict.
+pub(crate) fn holder_uses_other_backends(
+    backends: &[Backend],
+    settings: &ServiceSettings,
+    holder: MemberId,
+) -> bool {
+    if settings.balance == Balance::Single
+        || !(settings.closes_when_backend_down && settings.closes_when_backend_returns)
+    {
+        return false;
+    }
+    let group_in_use = |verdict: &dyn Fn(&Backend) -> Verdict| {
+        let has = |group: &[&Backend], wanted| {
+            group.iter().any(|backend| {
+                backend.admin_state() == AdminState::Ready && verdict(backend) == wanted
+            })
         };
-        let own = group_in_use(&Backend::verdict);
-        let theirs = group_in_use(&|backend| backend.member_verdicts().get(holder));
-        own.zip(theirs).is_some_and(|(own, theirs)| own != theirs)
-    }
+        let mut groups = groups_in_failover_order(backends).enumerate();
+        let (index, group) =
+            groups.find(|(_, group)| has(group, Verdict::Up) || has(group, Verdict::Unknown))?;
+        has(&group, Verdict::Up).then_some(index)
+    };
+    let own = group_in_use(&Backend::verdict);
+    let theirs = group_in_use(&|backend| backend.member_verdicts().get(holder));
+    own.zip(theirs).is_some_and(|(own, theirs)| own != theirs)
 }
 
 pub(super) fn build_pool_from_backends(backends: &[&Backend], service: &ServiceSettings) -> Pool {
@@ -376,7 +358,7 @@ mod tests {
     use super::*;
     use crate::model::BackendId;
     use crate::model::{BackendSettings, Time};
-    use crate::services::CheckRun;
+    use crate::services::{CheckRun, Service};
 
     #[test]
     fn a_holder_has_another_writer_if_its_first_backend_that_is_up_is_another_one() {
@@ -415,7 +397,7 @@ mod tests {
             }
             service.record_member_verdicts(holder, &verdicts);
             assert_eq!(
-                service.holder_uses_other_backends(settings, holder),
+                holder_uses_other_backends(service.backends(), settings, holder),
                 expected,
                 "{verdicts:?}"
             );

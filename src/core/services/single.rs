@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::pool::build_pool_from_backends;
+use super::pool::{build_pool_from_backends, time_to_mark_backends_down};
 use super::{Backend, Service};
 use crate::model::{
     AdminState, Balance, EndpointId, EndpointState, Pool, ServerId, ServiceSettings, Verdict,
@@ -164,7 +164,7 @@ impl Service {
         let is_being_resolved = admission == Some(Admission::Open)
             && writer.is_some_and(|writer| writer.has_endpoint(None));
         Pool {
-            verdict_time: self.time_to_mark_backends_down(&pool),
+            verdict_time: time_to_mark_backends_down(&self.backends, &pool),
             is_down,
             closes_lost: admission.is_some() && !is_being_resolved,
             ..pool

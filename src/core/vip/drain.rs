@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::local::Context;
 use crate::model::{AdminState, MemberId, ServiceId, Time, VipSettings};
 use crate::output::{DrainLimit, Output};
+use crate::services::holder_uses_other_backends;
 
 /// Without a `drain_timeout`: how long connections continue once the node has to give the addresses up.
 pub(super) const DEFAULT_LIMIT: Duration = Duration::from_secs(300);
@@ -98,8 +99,9 @@ impl Drain {
         for (settings, service) in context.node.configured_services() {
             let order = match self.reached_limit(settings.drain_timeout, context) {
                 Some(limit) => over(Some(settings.id), limit),
-                None if holder
-                    .is_some_and(|id| service.holder_uses_other_backends(settings, id)) =>
+                None if holder.is_some_and(|id| {
+                    holder_uses_other_backends(service.backends(), settings, id)
+                }) =>
                 {
                     Output::CutConnections {
                         vip: vip.id,
