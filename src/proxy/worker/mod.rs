@@ -339,6 +339,25 @@ impl Worker {
         }
     }
 
+    /// Takes a step of each scan. The worker wakes itself for the next one, so that its loop needs no
+    /// check for scans.
+    #[inline(never)]
+    fn advance_scans(&mut self) {
+        let mut scans = std::mem::take(&mut self.scans);
+        scans.retain_mut(|scan| {
+            let sessions = self.sessions.as_deref_mut();
+            let step = scan.step(&self.connections, sessions, &mut self.context);
+            for (slot, end) in step.ordered_ends {
+                self.apply(slot, Outcome::Close(end));
+            }
+            step.has_more
+        });
+        if !scans.is_empty() {
+            self.context.wake_self();
+        }
+        self.scans = scans;
+    }
+
     fn advance(&mut self, slot: usize) {
         if let Some(connection) = self.connections.get_mut(slot) {
             let outcome = connection.advance(slot, &mut self.context);

@@ -3,9 +3,10 @@
 
 use std::sync::mpsc::Sender;
 
-use super::Worker;
-use crate::model::record::OpenConnection;
-use crate::tcp::relay::Outcome;
+use crate::context::WorkerContext;
+use crate::model::record::{CloseReason, OpenConnection};
+use crate::tcp::table::ConnectionTable;
+use crate::udp::table::Sessions;
 
 /// The slots that a worker looks at in one step. Each connection costs up to four system calls.
 const SLOTS_PER_STEP: usize = 64;
@@ -35,59 +36,58 @@ impl From<Task> for Scan {
     }
 }
 
-impl Worker {
-    /// Takes a step of each scan. The worker wakes itself for the next one, so that its loop needs no
-    /// check for scans.
-    #[inline(never)]
-    pub(super) fn advance_scans(&mut self) {
-        let mut scans = std::mem::take(&mut self.scans);
-        let sessions = self
-            .sessions
-            .as_ref()
-            .map_or(0, |sessions| sessions.slots());
-        let end = self.connections.slots().max(sessions);
-        scans.retain_mut(|scan| {
-            let mut slots = scan.next_slot..scan.next_slot + SLOTS_PER_STEP;
-            scan.next_slot = slots.end;
-            slots.all(|slot| self.visit(slot, &scan.task)) && scan.next_slot < end
-        });
-        if !scans.is_empty() {
-            self.context.wake_self();
-        }
-        self.scans = scans;
-    }
+/// The result of one step of a scan.
+pub(super) struct Step {
+    /// The slots of the TCP connections that the worker has to close, by an operator's order.
+    pub(super) ordered_ends: Vec<(usize, CloseReason)>,
+    pub(super) has_more: bool,
+}
 
-    /// Returns false if the scan is no longer needed.
-    fn visit(&mut self, slot: usize, task: &Task) -> bool {
-        let (connection, context) = (self.connections.get(slot), &self.context);
-        match task {
-            Task::List(recipient) => {
-                let session = self.sessions.as_ref().and_then(|all| all.get(slot));
-                let tcp = connection.and_then(|connection| connection.describe(context));
-                let udp = session.map(|session| session.describe(context));
-                tcp.into_iter()
-                    .chain(udp)
-                    .all(|one| recipient.send(one).is_ok())
-            }
-            Task::FollowOrders => {
-                if let Some(end) = connection.and_then(|one| one.ordered_end(slot, context)) {
-                    self.apply(slot, Outcome::Close(end));
+impl Scan {
+    /// Does the task for the next slots of both tables.
+    pub(super) fn step(
+        &mut self,
+        connections: &ConnectionTable,
+        mut sessions: Option<&mut Sessions>,
+        context: &mut WorkerContext,
+    ) -> Step {
+        let end = (connections.slots()).max(sessions.as_ref().map_or(0, |all| all.slots()));
+        let mut slots = self.next_slot..self.next_slot + SLOTS_PER_STEP;
+        self.next_slot = slots.end;
+        let mut ordered_ends = Vec::new();
+        let is_needed = slots.all(|slot| {
+            let connection = connections.get(slot);
+            let session = sessions.as_ref().and_then(|all| all.get(slot));
+            match &self.task {
+                Task::List(recipient) => {
+                    let tcp = connection.and_then(|connection| connection.describe(context));
+                    let udp = session.map(|session| session.describe(context));
+                    tcp.into_iter()
+                        .chain(udp)
+                        .all(|one| recipient.send(one).is_ok())
                 }
-                if let Some(sessions) = &mut self.sessions {
-                    sessions.follow_orders(slot, &self.context);
+                Task::FollowOrders => {
+                    let end = connection.and_then(|one| one.ordered_end(slot, context));
+                    ordered_ends.extend(end.map(|end| (slot, end)));
+                    if let Some(sessions) = &mut sessions {
+                        sessions.follow_orders(slot, context);
+                    }
+                    !context.orders.is_empty()
                 }
-                !self.context.orders.is_empty()
-            }
-            Task::Sample => {
-                let session = self.sessions.as_ref().and_then(|all| all.get(slot));
-                let tcp = connection.filter(|one| one.is_admitted());
-                let tcp = tcp.and_then(|connection| connection.facts(context));
-                for client in [tcp, session.map(|session| session.client.facts())] {
-                    self.context.sample(&Ok(()), || client);
+                Task::Sample => {
+                    let tcp = connection.filter(|one| one.is_admitted());
+                    let tcp = tcp.and_then(|connection| connection.facts(context));
+                    for client in [tcp, session.map(|session| session.client.facts())] {
+                        context.sample(&Ok(()), || client);
+                    }
+                    true
                 }
-                true
+                Task::Barrier(_) => true,
             }
-            Task::Barrier(_) => true,
+        });
+        Step {
+            ordered_ends,
+            has_more: is_needed && self.next_slot < end,
         }
     }
 }
