@@ -10,7 +10,8 @@ use crate::output::Screen;
 use crate::output::{print_error, print_if_open, print_styled};
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_report::admin::{
-    AdminServer, EventList, StoredEvent, VersionVector, fetch_events, follow_events,
+    AdminServer, EventList, StoredEvent, VersionVector, fetch_events, fetch_status_json,
+    follow_events,
 };
 use chinthe_report::telemetry::{Record, timeline};
 
@@ -29,6 +30,13 @@ pub(super) fn run(arguments: &EventsArguments) -> Result<(), ErrorReport> {
     let mut list = fetch_events(&target)?;
     check_nodes(&list, arguments.node.as_deref())?;
     let stored = std::mem::take(&mut list.events);
+    if let Some(name) = &arguments.service {
+        // A removed service still has its events. Any other name has to be in the node's file.
+        let mut records = (stored.iter()).filter_map(|event| Record::read(event.fields.clone()));
+        if !records.any(|record| service_of(&record) == Some(name)) {
+            fetch_status_json(&target, Some(name))?;
+        }
+    }
     let last_id = stored.iter().map(|event| event.id).max();
     let mut printer = Printer {
         arguments,
@@ -100,11 +108,15 @@ fn follow(target: &AdminServer, mut last_id: u64, events: &SyncSender<StoredEven
     }
 }
 
+/// The service that an event names, or `*`.
+fn service_of(record: &Record) -> Option<&str> {
+    let text = |field| record.fields.get(field).and_then(|value| value.as_str());
+    text("service").or_else(|| Some(text("target")?.split_once('/')?.0))
+}
+
 /// An override or a block for all services is about each one.
 fn is_about_service(record: &Record, name: &str) -> bool {
-    let text = |field| record.fields.get(field).and_then(|value| value.as_str());
-    let of_target = || Some(text("target")?.split_once('/')?.0);
-    match text("service").or_else(of_target) {
+    match service_of(record) {
         Some(service) => service == name || service == "*",
         None => record.is_about_block(),
     }

@@ -215,6 +215,12 @@ fn a_deployment_leaves_the_maintenance_of_another_owner(sandbox: Sandbox) -> Out
         of_service.contains("owner socket:ci") && !of_service.contains("member."),
         "{of_service}"
     );
+    let mistyped = ["events", "--service", "mywep"];
+    let printed = ha2.command().args(mistyped).exit_with(&[1])?;
+    assert!(
+        printed.contains("`mywep`") && printed.contains("myweb"),
+        "{printed}"
+    );
     assert_eq!(events(["--until", "1d"])?, "");
     Ok(())
 }
