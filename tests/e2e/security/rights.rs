@@ -22,7 +22,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(schemathesis_finds_no_reply_that_differs_from_the_description).long(),
 ];
 
-const GUIDE: &str = include_str!("../../../config/guide/security.md");
+const GUIDE: &str = include_str!("../../../config/guide/api.md");
 const RIGHTS: [&str; 6] = ["read", "register", "backends", "block", "nodes", "all"];
 const LEVELS: [&str; 3] = ["metrics", "read", "write"];
 const BROWSERS: [&str; 5] = [
