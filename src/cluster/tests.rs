@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,7 +43,7 @@ impl Table for Numbers {
     }
 
     /// No node takes a number above 1000 from another, and `u64::MAX` fails the merge.
-    fn merge(&mut self, _: MemberId, rows: Vec<u64>, _: Time) -> Merged {
+    fn merge(&mut self, _: MemberId, rows: Vec<u64>, _: RangeInclusive<Time>) -> Merged {
         if rows.contains(&u64::MAX) {
             return Merged::Incomplete;
         }
@@ -614,6 +615,17 @@ fn a_fetch_that_keeps_failing_pauses_and_is_reported_while_gossip_works() {
     cluster.is_gossip_live = false;
     cluster.run(2 * STEP);
     assert_eq!(cluster.differing(1), []);
+}
+
+#[test]
+fn a_node_whose_fetches_all_fail_begins_four_a_second_in_a_cluster_of_any_size() {
+    let mut cluster = Cluster::new(8, 8);
+    for node in &mut cluster.nodes[1..] {
+        node.endpoint.events().0.insert(u64::MAX);
+    }
+    cluster.run(11 * SECOND);
+    let requests = cluster.count_requests(0, "events");
+    assert!((30..=41).contains(&requests), "{requests}");
 }
 
 #[test]

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -135,7 +136,7 @@ impl Table for OverrideTable {
         }
     }
 
-    fn merge(&mut self, _: MemberId, rows: OverrideRows, made_at: Time) -> Merged {
+    fn merge(&mut self, _: MemberId, rows: OverrideRows, made: RangeInclusive<Time>) -> Merged {
         if !is_valid_history(&rows.history) {
             return Merged::Incomplete;
         }
@@ -145,7 +146,7 @@ impl Table for OverrideTable {
         for copy in rows.overrides {
             if is_valid_override(&copy.target, &copy.entry) {
                 stamps.insert(copy.entry.stamp);
-                let (target, entry) = copy.resume(made_at, NO_WALL_CLOCK, true);
+                let (target, entry) = copy.resume(*made.end(), NO_WALL_CLOCK, true);
                 self.inputs.push(Input::Override { target, entry });
             }
         }

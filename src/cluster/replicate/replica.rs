@@ -1,6 +1,7 @@
 //! This node's copy of one table, with its fetches and pushes.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::source::Source;
@@ -94,7 +95,7 @@ impl<T: Table> Replica<T> {
         let due = self.sources.iter_mut().filter(|(_, source)| is_due(source));
         let next = due.min_by_key(|(_, source)| (!source.has_more, source.tried_at));
         if let Some((node, source)) = next.filter(|_| now >= self.may_fetch_at) {
-            source.begin_fetch();
+            source.begin_fetch(now);
             let summary = to_json(&self.table.summary());
             asker.ask(self.subject, summary, [*node], now + FETCH_TIMEOUT);
             self.may_fetch_at = now + SLOW_FETCH;
@@ -109,11 +110,22 @@ impl<T: Table> Replica<T> {
     }
 
     pub(crate) fn end_fetch(&mut self, from: MemberId, answer: Option<Answer>, now: Time) {
-        let is_whole = answer.is_some_and(|one| self.merge(from, &one.bytes, one.made_at));
+        let asked_at = self.sources.get(&from).and_then(Source::fetching_since);
+        let is_whole = answer.is_some_and(|Answer { bytes, made_at }| {
+            self.merge(
+                from,
+                &bytes,
+                asked_at.unwrap_or(made_at).min(made_at)..=made_at,
+            )
+        });
         if let Some(source) = self.sources.get_mut(&from) {
             source.end_fetch(is_whole, now);
         }
-        self.may_fetch_at = self.may_fetch_at.min(now + MERGE_TIME);
+        // If each failure began the next fetch, an overloaded node would soon fetch from all nodes at
+        // once, and stay overloaded.
+        if is_whole {
+            self.may_fetch_at = self.may_fetch_at.min(now + MERGE_TIME);
+        }
     }
 
     pub(crate) fn push_if_due(&mut self, peers: &Peers, outbox: &mut Outbox, now: Time) {
@@ -134,14 +146,14 @@ impl<T: Table> Replica<T> {
     }
 
     pub(crate) fn handle_push(&mut self, from: MemberId, rows: &[u8], now: Time) {
-        if !self.merge(from, rows, now) {
+        if !self.merge(from, rows, now..=now) {
             self.sources.entry(from).or_default().has_more = true;
         }
     }
 
-    fn merge(&mut self, from: MemberId, rows: &[u8], made_at: Time) -> bool {
+    fn merge(&mut self, from: MemberId, rows: &[u8], made: RangeInclusive<Time>) -> bool {
         let rows = serde_json::from_slice(rows);
-        rows.is_ok_and(|rows| self.table.merge(from, rows, made_at) == Merged::Whole)
+        rows.is_ok_and(|rows| self.table.merge(from, rows, made) == Merged::Whole)
     }
 
     /// The nodes that publish the fingerprint of this node's table.

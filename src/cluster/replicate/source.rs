@@ -39,6 +39,7 @@ pub(super) struct Source {
 /// What the source had when a running fetch began.
 #[derive(Debug, Clone, Copy, Default)]
 struct Fetch {
+    began_at: Time,
     published: Option<u64>,
     had_more: bool,
 }
@@ -84,8 +85,13 @@ impl Source {
         }
     }
 
-    pub(super) fn begin_fetch(&mut self) {
+    pub(super) fn fetching_since(&self) -> Option<Time> {
+        self.fetching.map(|fetch| fetch.began_at)
+    }
+
+    pub(super) fn begin_fetch(&mut self, now: Time) {
         self.fetching = Some(Fetch {
+            began_at: now,
             published: self.published,
             had_more: std::mem::take(&mut self.has_more),
         });

@@ -1,5 +1,6 @@
 //! What *replicate* needs from a table.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -31,8 +32,9 @@ pub trait Table {
     /// The rows that a node with this `summary` may lack.
     fn rows_missing_from(&self, summary: &Self::Summary, now: Time) -> Self::Rows;
 
-    /// Merges rows that the node `from` has read at `made_at`, a time on this node's clock.
-    fn merge(&mut self, from: MemberId, rows: Self::Rows, made_at: Time) -> Merged;
+    /// Merges rows that the node `from` has read at some time in `made`, on this node's clock. That is
+    /// close to the range's end, unless they have waited in a queue.
+    fn merge(&mut self, from: MemberId, rows: Self::Rows, made: RangeInclusive<Time>) -> Merged;
 
     /// Whether [`take_news`](Self::take_news) has rows.
     fn has_news(&self) -> bool {
@@ -71,7 +73,7 @@ impl Table for () {
 
     fn rows_missing_from(&self, (): &(), _: Time) {}
 
-    fn merge(&mut self, _: MemberId, (): (), _: Time) -> Merged {
+    fn merge(&mut self, _: MemberId, (): (), _: RangeInclusive<Time>) -> Merged {
         Merged::Whole
     }
 }

@@ -5,6 +5,7 @@
 //!
 //! The times in the rows are on the sender's wall clock, and those in the table on its own node's.
 
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -25,8 +26,9 @@ const MAX_PUSH_LENGTH: usize = 12_000;
 const MAX_EVENT_LENGTH: usize = 4000;
 /// The maximum length of a text field in an event, in characters. A longer text is truncated.
 const MAX_TEXT_LENGTH: usize = 400;
-/// If rows seem to have been on their way for longer, the offset of their sender's clock is wrong.
-const LONGEST_TRANSIT: SignedDuration = SignedDuration::from_secs(1);
+/// If rows seem to have been read this long before the request or after their arrival, the offset of
+/// their sender's clock is wrong.
+const TOLERANCE: SignedDuration = SignedDuration::from_secs(1);
 
 type EventDocument = Map<String, Value>;
 
@@ -147,14 +149,17 @@ impl Table for EventTable {
         }
     }
 
-    fn merge(&mut self, from: MemberId, rows: EventRows, made_at: Time) -> Merged {
+    fn merge(&mut self, from: MemberId, rows: EventRows, made: RangeInclusive<Time>) -> Merged {
         let offsets = self.offsets.lock().unwrap_or_else(PoisonError::into_inner);
         let ahead = offsets.estimated_offset(from);
         drop(offsets);
         // After a step of either clock, the offset is wrong until the sender's next advertisement.
-        let made_at = self.wall_clock_at(made_at);
-        let transit = |ahead| made_at.duration_since(rows.read_at).saturating_add(ahead);
-        let Some(ahead) = ahead.filter(|ahead| transit(*ahead).abs() <= LONGEST_TRANSIT) else {
+        let [asked_at, made_at] = [made.start(), made.end()].map(|at| self.wall_clock_at(*at));
+        let is_plausible = |ahead: &SignedDuration| {
+            let age_at = |at: Timestamp| at.duration_since(rows.read_at).saturating_add(*ahead);
+            age_at(asked_at) <= TOLERANCE && age_at(made_at) >= -TOLERANCE
+        };
+        let Some(ahead) = ahead.filter(is_plausible) else {
             return Merged::Incomplete;
         };
         let mut records = parse_peer_events(rows.events, ahead, made_at);

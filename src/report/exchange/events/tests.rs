@@ -226,10 +226,30 @@ fn rows_wait_until_the_offset_of_their_clock_is_right_again() {
     let rows = sender.take_news(Time::ZERO).expect("an event");
     let table = cluster.nodes[0].endpoint.events();
     assert_eq!(
-        table.merge(MemberId(1), rows, Time::ZERO),
+        table.merge(MemberId(1), rows, Time::ZERO..=Time::ZERO),
         Merged::Incomplete
     );
     assert_eq!(cluster.stored(1)[0].at, time(61));
+}
+
+#[test]
+fn an_answer_that_has_waited_for_an_overloaded_node_is_merged_with_its_true_times() {
+    let mut cluster = Cluster::new(&[0; 2]);
+    cluster.nodes[0].is_running = false;
+    cluster.emit(1, "check.down", 1);
+    let at = |second| Time::ZERO + Duration::from_secs(second);
+    for (asked, read, arrived, expected) in [
+        (12, 10, 15, Merged::Incomplete),
+        (5, 10, 8, Merged::Incomplete),
+        (10, 10, 15, Merged::Whole),
+    ] {
+        let sender = cluster.nodes[1].endpoint.events();
+        let rows = sender.rows_missing_from(&VersionVector::new(), at(read));
+        let table = cluster.nodes[0].endpoint.events();
+        let merged = table.merge(MemberId(1), rows, at(asked)..=at(arrived));
+        assert_eq!(merged, expected, "{asked}, {read}, {arrived}");
+    }
+    assert_eq!(cluster.stored(0)[0].at, cluster.stored(1)[0].at);
 }
 
 #[test]
@@ -275,7 +295,10 @@ fn the_events_of_a_peer_are_filtered() {
     };
     let mut cluster = Cluster::new(&[0, 0]);
     let table = cluster.nodes[0].endpoint.events();
-    assert_eq!(table.merge(MemberId(1), rows, Time::ZERO), Merged::Whole);
+    assert_eq!(
+        table.merge(MemberId(1), rows, Time::ZERO..=Time::ZERO),
+        Merged::Whole
+    );
     let [record] = &cluster.stored(0)[..] else {
         panic!("{:?}", cluster.stored(0));
     };
