@@ -438,7 +438,11 @@ fn a_row_keeps_its_place_among_200_backends_without_a_pointer_on_it(sandbox: San
         "the problem's row",
         &format!("{}.matches('.linked')", row("b2")),
     )?;
-    browser.click(&format!("#service-{LARGE} [data-sort=health]"))?;
+    // The pointer can be on a row again before the sorted table arrives.
+    browser.click("tr[id$='/b100'] td")?;
+    browser.run(&format!(
+        "document.querySelector('#service-{LARGE} [data-sort=health]').click()"
+    ))?;
     browser.wait_for(
         "the new order",
         &format!("{dead}.nextSibling === {read} && {dead}.sectionRowIndex === 1"),

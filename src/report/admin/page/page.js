@@ -17,6 +17,18 @@ const filterText = () => search.value.trim().toLowerCase();
 const linkedId = () => location.hash.slice(1);
 /** The columns by which the node sorts the tables. */
 const sort = { backends: '', clients: '' };
+const shownSort = { ...sort };
+
+/**
+ * Keeps the order of the rows in use, unless the reader has asked for another one.
+ * @param {Document} fresh
+ * @param {keyof typeof sort} table
+ * @param {string} column by which `fresh` is sorted
+ */
+function keepOrder(fresh, table, column) {
+  if (column === shownSort[table]) keepOrderInUse(fresh);
+  shownSort[table] = column;
+}
 
 /**
  * Leaves only the backends whose service, name or address has the filter's text.
@@ -61,12 +73,12 @@ function setStale(isStale) {
 
 /** Returns the time until the next update. */
 async function updatePage() {
-  const start = performance.now();
+  const start = performance.now(), column = sort.backends;
   try {
     const fresh = await fetchDocument(selectedPath());
     for (const { id, open } of document.querySelectorAll('details')) fresh.getElementById(id)?.toggleAttribute('open', open);
     filter(fresh);
-    keepOrderInUse(fresh);
+    keepOrder(fresh, 'backends', column);
     keepRowInPlace(() => {
       for (const part of ['#seen', 'main']) update(find(part, HTMLElement), find(part, HTMLElement, fresh));
     });
@@ -112,14 +124,14 @@ async function refreshClients() {
   clearTimeout(clientsTimer);
   const section = byId('clients');
   const isAllowed = () => session.token && 'mayListClients' in main.dataset;
-  const path = `/page/clients?sort=${sort.clients}`;
+  const column = sort.clients, path = `/page/clients?sort=${column}`;
   const fresh = isAllowed() && await fetchDocument(path, CLIENTS_TIMEOUT_MS).catch(() => null);
   if (!isAllowed()) return section.replaceChildren();
   const shown = section.querySelector('details');
   if (fresh) {
     const list = find('details', HTMLDetailsElement, fresh);
     list.open = shown?.open ?? true;
-    keepOrderInUse(fresh);
+    keepOrder(fresh, 'clients', column);
     keepRowInPlace(() => (shown ? update(shown, list) : section.append(list)));
   }
   shown?.classList.toggle('old', !fresh);
