@@ -209,6 +209,7 @@ fn single_datagrams_of_one_session_leave_as_the_longest_runs_that_the_kernel_acc
             vec![(first, run(2, 9)), (first, run(1, 0)), (first, run(1, 0))],
             vec![(first, run(2, 9)), (second, run(2, 9))],
             vec![(first, run(7, 9000)), (first, run(1, 9000))],
+            vec![(first, run(7, 8189)), (first, run(1, 8189))],
         ] {
             while_held(&service, || {
                 for (route, datagrams) in &expected {
@@ -226,6 +227,13 @@ fn single_datagrams_of_one_session_leave_as_the_longest_runs_that_the_kernel_acc
         });
         let pieces = [63, 2, 0].map(|count| run(count, 1).concat());
         assert_eq!(receiver.receive_pieces(3), pieces);
+        let runs = [run(2, 9), run(2, 4)];
+        while_held(&service, || {
+            for run in &runs {
+                sender.send(first, run);
+            }
+        });
+        assert_eq!(receiver.receive_singly(4), runs.concat());
     }
 }
 
