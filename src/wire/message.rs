@@ -561,6 +561,7 @@ mod tests {
                 ..advertisement()
             }),
             Message::Advertisement(advertisement_with_backends()),
+            Message::Advertisement(advertisement_with_writer()),
         ]
     }
 
@@ -604,10 +605,29 @@ mod tests {
         advertisement
     }
 
+    fn advertisement_with_writer() -> Advertisement {
+        let mut advertisement = advertisement();
+        advertisement.extension.writers = vec![chinthe_model::WriterReport {
+            service: 70_000,
+            choice: Some(chinthe_model::OverrideStamp {
+                milliseconds: 999,
+                writer: MemberId(9),
+            }),
+            server: Some(chinthe_model::ServerId(5)),
+            stage: chinthe_model::WriterStage::Open,
+            vote: chinthe_model::WriterVote::Absent,
+            closed: 1,
+            side_clients: 4,
+            clients: 300,
+        }];
+        advertisement
+    }
+
     #[test]
     fn the_stored_messages_are_read_and_written() {
         assert_read_and_written(include_str!("../../tests/versions/0.7.0/messages.txt"));
         assert_read_and_written(include_str!("../../tests/versions/0.8.0/messages.txt"));
+        assert_read_and_written(include_str!("../../tests/versions/0.9.0/messages.txt"));
     }
 
     #[test]

@@ -11,7 +11,7 @@ spec:
   terminationGracePeriodSeconds: 45
   containers:
     - name: chinthe
-      image: localhost/chinthe:0.8.0
+      image: localhost/chinthe:0.9.0
       imagePullPolicy: Never
       securityContext:
         capabilities:

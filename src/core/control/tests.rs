@@ -657,6 +657,7 @@ fn the_saved_state_of_each_version_is_read_without_loss() {
     for json in [
         include_str!("../../../tests/versions/0.7.0/saved.json"),
         include_str!("../../../tests/versions/0.8.0/saved.json"),
+        include_str!("../../../tests/versions/0.9.0/saved.json"),
     ] {
         let state: SavedState = serde_json::from_str(json).expect("a saved state");
         let old = json.parse().expect("JSON");
