@@ -362,6 +362,26 @@ fn a_closed_port_that_refuses_a_batch_leaves_the_rest_to_the_next_backend() {
 }
 
 #[test]
+fn a_burst_of_answers_outlasts_a_busy_worker() {
+    let (client, backend) = (Peer::at(LOCALHOST), Peer::at(LOCALHOST));
+    let service = start(&Setup::default(), vec![listen_at(LOCALHOST)], &[&backend]);
+    let route = Route {
+        local: LOCALHOST,
+        peer: service.address,
+    };
+    let session = begin(&client, route, &backend);
+    SockRef::from(&client.0)
+        .set_recv_buffer_size(1 << 20)
+        .unwrap();
+    // So many fit with the usual `net.core.rmem_max`.
+    let burst = run(150, 1200);
+    while_held(&service, || {
+        burst.chunks(1).for_each(|one| backend.send(session, one));
+    });
+    assert_eq!(client.receive_singly(burst.len()), burst);
+}
+
+#[test]
 fn a_stream_starves_no_other_session_and_no_other_listener() {
     let (client, backend) = (Peer::at(LOCALHOST), Peer::at(LOCALHOST));
     let listeners = vec![listen_at(LOCALHOST), listen_at(LOCALHOST)];

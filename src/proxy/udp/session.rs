@@ -36,6 +36,10 @@ use chinthe_model::{PoolTarget, Time};
 /// The longest datagram that a session keeps for the next backend, in bytes.
 const LONGEST_KEPT: usize = 1500;
 
+/// The receive buffer for a backend's answers, within `net.core.rmem_max`. The usual default holds only
+/// 92 datagrams of a burst. The memory is used only while they wait.
+const RECEIVE_BUFFER: usize = 1 << 20;
+
 /// How long a node that hands its clients over waits after a session's last datagram. This is the
 /// default timeout of resolvers.
 const ANSWER_TIME: Duration = Duration::from_secs(5);
@@ -190,6 +194,7 @@ impl BackendSide {
                 Type::DGRAM.nonblocking(),
                 None,
             )?;
+            socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
             socket.connect(&address.into())?;
             io::Result::Ok(UdpSocket::from(socket))
         };
