@@ -14,6 +14,7 @@ use super::overrides::{
 use crate::status::backend_goal::{POLL_INTERVAL, Rise, Usage, named_backends};
 use crate::status::goal::{BLOCKED_TIMEOUT, Goal, MOVE_TIMEOUT, candidate};
 use crate::status::{AdminState, ClientFilter, Connection, MemberState, Status};
+use chinthe_cluster::NoAnswer;
 use chinthe_core::OverrideTarget;
 
 /// After this time, the status counts each connection that began before. The other nodes' counts are
@@ -72,7 +73,15 @@ async fn count(target: &OverrideTarget, daemon: &dyn Daemon) -> Option<Usage> {
         match search_lists(target, &status, daemon).await {
             Listed::Open(open) => return Some(Usage { open, ..usage }),
             Listed::Unknown if is_current => return Some(usage),
-            Listed::Unknown => {}
+            // The status has no newer counts of these nodes either.
+            Listed::Silent(nodes) if is_current => {
+                let unreachable = [usage.unreachable, nodes].concat();
+                return Some(Usage {
+                    unreachable,
+                    ..usage
+                });
+            }
+            Listed::Unknown | Listed::Silent(_) => {}
             Listed::Moving => counts_from = Instant::now(),
         }
         sleep(POLL_INTERVAL).await;
@@ -85,6 +94,8 @@ enum Listed {
     Open(u64),
     /// They have none of its connections, but may lack some.
     Unknown,
+    /// They have none of its connections, and these running nodes don't answer.
+    Silent(Vec<String>),
     /// An upgrade is moving connections, which no node counts meanwhile.
     Moving,
 }
@@ -94,15 +105,6 @@ async fn search_lists(target: &OverrideTarget, status: &Status, daemon: &dyn Dae
         service: target.service().map(str::to_owned),
         ..ClientFilter::default()
     };
-    let mut services = status
-        .services
-        .iter()
-        .filter(|one| !one.backends.is_empty());
-    if services.any(|service| service.is_forwarded)
-        && daemon.is_unforwarded(target.clone()).await != Ok(true)
-    {
-        return Listed::Unknown;
-    }
     let Ok(Ok(list)) = daemon.connections(filter).await else {
         return Listed::Unknown;
     };
@@ -128,9 +130,19 @@ async fn search_lists(target: &OverrideTarget, status: &Status, daemon: &dyn Dae
             .connections
             .iter()
             .all(|one| one.backend_address.is_some());
+    let silent: Vec<_> = (list.missing.into_iter())
+        .filter(|missing| missing.reason == NoAnswer::Silent.to_string() && runs(&missing.node))
+        .map(|missing| missing.node)
+        .collect();
+    let is_forwarded =
+        (status.services.iter()).any(|one| one.is_forwarded && !one.backends.is_empty());
     match open {
         0 if list.is_incomplete => Listed::Moving,
+        0 if !silent.is_empty() => Listed::Silent(silent),
         0 if !is_whole => Listed::Unknown,
+        0 if is_forwarded && daemon.is_unforwarded(target.clone()).await != Ok(true) => {
+            Listed::Unknown
+        }
         open => Listed::Open(open),
     }
 }

@@ -13,6 +13,7 @@ use toml::de::{DeTable, DeValue};
 
 use crate::support::cluster::{self, CHINTHE, DEFAULT_CONFIG, WAIT_TIMEOUT};
 use crate::support::edit::Edit;
+use crate::support::firewall::drop_packets;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::{Program, WELL_OR_DEGRADED};
 
@@ -24,6 +25,7 @@ pub(super) const TESTS: &[Test] = &[
         .long()
         .rewrites_packets(),
     test_fn!(a_wait_fails_on_a_node_that_is_cut_off_and_for_a_backend_that_is_gone).long(),
+    test_fn!(a_running_node_that_stops_answering_is_named_instead_of_counted_as_idle).long(),
     test_fn!(each_command_has_completions_a_manual_page_and_help_in_80_columns),
     test_fn!(the_schema_accepts_the_examples_and_finds_mistakes),
     test_fn!(outside the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits)
@@ -171,6 +173,23 @@ fn the_drain_of_a_backend_waits_for_a_stopping_node(sandbox: Sandbox) -> Outcome
     let drain = ["drain", backend, "--wait", "--force", "--for", "5s"];
     let printed = ha2.command().args(drain).exit_with(&[1])?;
     assert!(printed.contains("is no longer drained"), "{printed}");
+    Ok(())
+}
+
+fn a_running_node_that_stops_answering_is_named_instead_of_counted_as_idle(
+    sandbox: Sandbox,
+) -> Outcome {
+    let lab = cluster::default_cluster(sandbox).start()?;
+    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
+        cluster::has_vip(ha1.machine()) && cluster::is_ready(ha2)
+    })?;
+    // Its multicast advertisements still show that ha1 runs.
+    drop_packets(ha1.machine(), "output", "udp dport 7780")?;
+    let url = "http://127.0.0.1:7781/api/v1/usage?backend=myweb/web1";
+    let reply = ha2.machine().command("curl").args(["-sS", url]).succeed()?;
+    let usage: Value = serde_json::from_str(&reply)?;
+    assert_eq!(usage["unreachable"], json!(["ha1"]), "{usage}");
     Ok(())
 }
 
