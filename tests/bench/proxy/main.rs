@@ -481,8 +481,9 @@ impl<'a> Bench<'a> {
 const BACKENDS: usize = 2;
 /// The number of exchanges for counting system calls.
 const COUNTED: u64 = 2_000;
-/// The limit of system calls for a connection with one request, with timeouts of 5 minutes.
-const MOST_CALLS: f64 = 13.0;
+/// The limit of system calls for a connection with one request, with timeouts of 5 minutes. One of them
+/// reads the client's destination, by which a reload judges a new file.
+const MOST_CALLS: f64 = 14.0;
 
 /// Runs a measurement that needs a lab.
 fn in_sandbox(
