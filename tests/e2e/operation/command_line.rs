@@ -186,8 +186,9 @@ fn a_running_node_that_stops_answering_is_named_instead_of_counted_as_idle(
     })?;
     // Its multicast advertisements still show that ha1 runs.
     drop_packets(ha1.machine(), "output", "udp dport 7780")?;
-    let url = "http://127.0.0.1:7781/api/v1/usage?backend=myweb/web1";
-    let reply = ha2.machine().command("curl").args(["-sS", url]).succeed()?;
+    let url = "http://localhost/api/v1/usage?backend=myweb/web1";
+    let arguments = ["-sS", "--unix-socket", "/run/chinthe/admin.sock", url];
+    let reply = ha2.machine().command("curl").args(arguments).succeed()?;
     let usage: Value = serde_json::from_str(&reply)?;
     assert_eq!(usage["unreachable"], json!(["ha1"]), "{usage}");
     Ok(())
