@@ -279,14 +279,22 @@ impl Peers {
         std::iter::once(self.unicast.as_fd()).chain(self.beacons.as_fds())
     }
 
+    /// Takes the next unicast datagram only if it is for gossip. It is still sealed.
+    pub fn receive_gossip(&mut self) -> Option<(Vec<u8>, SocketAddr)> {
+        if channel_of(self.unicast.peek()?) != Some(Channel::Gossip) {
+            return None;
+        }
+        let Datagram { bytes, from, .. } = self.unicast.receive()?;
+        Some((bytes.to_vec(), from))
+    }
+
     /// Handles the next datagram. `None` if there is none.
     pub fn receive(&mut self, now: Time) -> Option<Received> {
         let mut length = 0;
         let (channel, opened, from, age) =
             if let Some(Datagram { bytes, from, age }) = self.unicast.receive() {
                 length = bytes.len();
-                // The third byte of an envelope is its channel.
-                let (channel, envelope) = match bytes.get(2).copied().and_then(Channel::from_repr) {
+                let (channel, envelope) = match channel_of(bytes) {
                     Some(Channel::Gossip) => return Some(Received::Gossip(bytes.to_vec(), from)),
                     Some(Channel::Guard) => (Channel::Guard, &mut self.guard_envelope),
                     Some(Channel::Connections) => {
@@ -430,6 +438,11 @@ impl Peers {
             age,
         }))
     }
+}
+
+/// The third byte of an envelope is its channel.
+fn channel_of(datagram: &[u8]) -> Option<Channel> {
+    Channel::from_repr(*datagram.get(2)?)
 }
 
 #[cfg(test)]

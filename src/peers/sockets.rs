@@ -85,6 +85,12 @@ impl UnicastSocket {
         })
     }
 
+    /// The next datagram, which stays in the socket.
+    pub(super) fn peek(&mut self) -> Option<&[u8]> {
+        let length = self.socket.peek(&mut self.buffer).ok()?;
+        Some(&self.buffer[..length])
+    }
+
     pub(super) fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }

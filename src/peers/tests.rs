@@ -63,20 +63,24 @@ fn wait_and_receive(peers: &mut Peers) -> Received {
         if let Some(received) = peers.receive(NOW) {
             return received;
         }
-        let sockets: Vec<_> = peers.sockets().collect();
-        let mut polled: Vec<_> = sockets
-            .iter()
-            .map(|socket| PollFd::new(socket, PollFlags::IN))
-            .collect();
-        let timeout = Timespec {
-            tv_sec: 10,
-            tv_nsec: 0,
-        };
-        assert!(
-            poll(&mut polled, Some(&timeout)).expect("poll works") > 0,
-            "no datagram has arrived"
-        );
+        wait_for_datagram(peers);
     }
+}
+
+fn wait_for_datagram(peers: &Peers) {
+    let sockets: Vec<_> = peers.sockets().collect();
+    let mut polled: Vec<_> = sockets
+        .iter()
+        .map(|socket| PollFd::new(socket, PollFlags::IN))
+        .collect();
+    let timeout = Timespec {
+        tv_sec: 10,
+        tv_nsec: 0,
+    };
+    assert!(
+        poll(&mut polled, Some(&timeout)).expect("poll works") > 0,
+        "no datagram has arrived"
+    );
 }
 
 /// The next message and its sender.
@@ -272,4 +276,19 @@ fn routine_gossip_leaves_with_the_next_advertisement() {
     let timeout = Some(Duration::from_secs(20));
     other.set_read_timeout(timeout).unwrap();
     assert_eq!(other.recv(&mut [0]).unwrap(), 1);
+}
+
+#[test]
+fn gossip_is_taken_only_up_to_the_next_message_for_the_core() {
+    let mut a = open("a", 211, SECRET, "c");
+    let mut b = open("b", 212, SECRET, "c");
+    handshake(&mut a, &mut b);
+    let gossip = vec![0, 0, Channel::Gossip as u8];
+    b.gossip_sender()(&gossip, a.own_address, gossip::Urgency::News);
+    b.send(a.own_address.ip(), &Message::Query);
+    wait_for_datagram(&a);
+    assert_eq!(a.receive_gossip(), Some((gossip, b.own_address)));
+    wait_for_datagram(&a);
+    assert_eq!(a.receive_gossip(), None);
+    assert_eq!(receive_message(&mut a), (member_id("b"), Message::Query));
 }

@@ -326,16 +326,21 @@ impl Driver {
     }
 
     /// Waits until a round is needed. The guard's confirmation of a renewed hold needs none, and
-    /// would double the rounds of a holder at rest.
+    /// would double the rounds of a holder at rest. Nor does a datagram that is only passed to gossip.
     fn wait_for_input(&mut self, deadline: Time) {
         loop {
             let ready = self.wait_for_sockets(deadline.since(clock::now()));
-            let is_only_guard = ready.guard && !(ready.inbox || ready.peers || ready.forwarder);
-            if !is_only_guard || !self.read_guard_reports() {
-                break;
-            }
-            let now = clock::now();
-            if now >= self.core.next_deadline(now) {
+            let may_rest = match (ready.inbox || ready.forwarder, ready.guard, ready.peers) {
+                (false, true, false) => {
+                    self.read_guard_reports() && {
+                        let now = clock::now();
+                        now < self.core.next_deadline(now)
+                    }
+                }
+                (false, false, true) => self.network.pass_on_gossip(),
+                _ => false,
+            };
+            if !may_rest || clock::now() >= deadline {
                 break;
             }
         }

@@ -1,6 +1,7 @@
 //! The control loop's communication with the other nodes: encrypted messages, gossip, and the
 //! choice of the recipients.
 
+use std::iter;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -215,6 +216,14 @@ impl ClusterNetwork {
             }
         }
         (inputs, is_proven)
+    }
+
+    /// Passes the datagrams at the head of the queue to gossip, if they are for it. Returns whether
+    /// there were any, and not a flood.
+    pub(super) fn pass_on_gossip(&mut self) -> bool {
+        let datagrams = iter::from_fn(|| self.peers.receive_gossip()).take(READ_LIMIT);
+        let passed = datagrams.map(|(datagram, from)| self.gossip.receive(datagram, from));
+        (1..READ_LIMIT).contains(&passed.count())
     }
 
     /// Does the work of one round, and returns the inputs for the core.
