@@ -233,9 +233,12 @@ impl KernelForwarding {
             let mut backends = chinthe_proxy::turns(pool);
             backends.retain(|backend| all_backends.contains(backend));
             for address in frontend_addresses(service, config) {
-                // Also a drained backend can have connections, from before this daemon's start.
-                let owners =
-                    (servers.iter()).map(|&(backend, server)| ((address, server), (id, backend)));
+                // Also a drained backend can have connections, from before this daemon's start. The
+                // kernel counts by address, so of two backends at one, the one in use comes last.
+                let in_use = (pool.targets.iter().filter(|target| target.weight > 0))
+                    .map(|target| (target.backend, target.address));
+                let owners = (servers.iter().copied().chain(in_use))
+                    .map(|(backend, server)| ((address, server), (id, backend)));
                 self.owners.extend(owners);
                 self.desired.frontends.push(Frontend {
                     address,
@@ -720,11 +723,27 @@ fn frontend_addresses(service: &Service, config: &Config) -> BTreeSet<SocketAddr
 mod tests {
     use super::*;
     use crate::setup::example;
-    use chinthe_core::HealthInput;
+    use chinthe_core::{Core, HealthInput};
+
+    /// Lets all backends of the first service pass their checks.
+    fn with_healthy_backends(mut core: Core) -> Core {
+        let backends: Vec<_> = backend_addresses(&core.services()[0]).collect();
+        for (backend, address) in backends {
+            let result = HealthInput::HealthChecked {
+                age: Duration::ZERO,
+                backend,
+                address: Some(address),
+                failure: None,
+                is_extra: false,
+            };
+            core.handle(Input::Health(result), Time::ZERO);
+        }
+        core
+    }
 
     #[test]
     fn the_backends_of_a_forwarded_service_get_connections_at_all_vips_by_weight() {
-        let (config, identity, mut core) = example::started(
+        let (config, identity, core) = example::started(
             "[cluster]\nname = 'a'\nseeds = []\n\
              [[vip]]\nname = 'one'\naddresses = ['192.0.2.69', '2001:db8::69']\ninterface = 'eth1'\n\
              [[vip]]\nname = 'two'\naddress = '192.0.2.70'\ninterface = 'eth2'\n\
@@ -733,20 +752,7 @@ mod tests {
              [[service.backend]]\nname = 'b'\naddress = '198.51.100.2:8080'\n\
              [[service]]\nname = 'proxied'\nlisten = ['0.0.0.0:82']\n",
         );
-        for index in [0, 1] {
-            let backend = &core.services()[0].backends()[index];
-            let (backend, address) = (backend.id(), backend.endpoints()[0].address());
-            core.handle(
-                Input::Health(HealthInput::HealthChecked {
-                    age: Duration::ZERO,
-                    backend,
-                    address,
-                    failure: None,
-                    is_extra: false,
-                }),
-                Time::ZERO,
-            );
-        }
+        let core = with_healthy_backends(core);
         let mut forwarding = KernelForwarding::new(1);
         forwarding.recompute_desired_state(core.services(), &config, &identity.name);
         let backends: Vec<SocketAddr> = [
@@ -813,8 +819,39 @@ mod tests {
     }
 
     #[test]
+    fn the_connections_to_an_address_of_two_backends_count_for_the_one_that_gets_clients() {
+        for (weights, in_use) in [([1, 0], 0), ([0, 1], 1)] {
+            let [a, b] = weights;
+            let (config, identity, core) = example::started(&format!(
+                "[cluster]\nname = 'a'\nseeds = []\n\
+                 [[vip]]\nname = 'one'\naddress = '192.0.2.69'\ninterface = 'eth1'\n\
+                 [[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nforward = 'kernel'\n\
+                 [[service.backend]]\nname = 'a'\naddress = '198.51.100.1:53'\nweight = {a}\n\
+                 [[service.backend]]\nname = 'b'\naddress = '198.51.100.1:53'\nweight = {b}\n",
+            ));
+            let core = with_healthy_backends(core);
+            let mut forwarding = KernelForwarding::new(1);
+            forwarding.recompute_desired_state(core.services(), &config, &identity.name);
+            let counts = vec![BackendConnectionCount {
+                frontend: "192.0.2.69:53".parse().unwrap(),
+                backend: "198.51.100.1:53".parse().unwrap(),
+                open: 1,
+                begun: 1,
+            }];
+            let state = ForwarderState {
+                counts,
+                ..ForwarderState::default()
+            };
+            forwarding.record_reported_state(state, Time::ZERO);
+            let service = &core.services()[0];
+            let counted: Vec<_> = forwarding.begun.backends.into_keys().collect();
+            assert_eq!(counted, [(service.id(), service.backends()[in_use].id())]);
+        }
+    }
+
+    #[test]
     fn a_backend_whose_source_ports_run_out_is_a_problem() {
-        let (config, identity, mut core) = example::started(
+        let (config, identity, core) = example::started(
             "[cluster]\nname = 'a'\nseeds = []\n\
              [[vip]]\nname = 'one'\naddress = '192.0.2.69'\ninterface = 'eth1'\n\
              [[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nforward = 'kernel'\n\
@@ -822,17 +859,7 @@ mod tests {
         );
         let frontend: SocketAddr = "192.0.2.69:53".parse().unwrap();
         let backend = "198.51.100.1:53".parse().unwrap();
-        let id = core.services()[0].backends()[0].id();
-        core.handle(
-            Input::Health(HealthInput::HealthChecked {
-                age: Duration::ZERO,
-                backend: id,
-                address: Some(backend),
-                failure: None,
-                is_extra: false,
-            }),
-            Time::ZERO,
-        );
+        let core = with_healthy_backends(core);
         let mut forwarding = KernelForwarding::new(1);
         forwarding.recompute_desired_state(core.services(), &config, &identity.name);
         for (open, is_held, expected) in [
