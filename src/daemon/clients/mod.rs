@@ -40,6 +40,8 @@ struct Replies {
     answers: Vec<Answer>,
     missing: Vec<MissingNode>,
     /// The nodes that were asked in vain.
+    failed: Vec<String>,
+    /// See [`ConnectionList::silent`].
     silent: Vec<String>,
 }
 
@@ -88,7 +90,7 @@ impl ClusterClients {
                 .filter_map(|service| Some(counts.get(&*missing.node)?.get(&service.id.0)?.0));
             list.elsewhere = open.fold(list.elsewhere, u64::saturating_add);
         }
-        list.missing = replies.missing;
+        (list.missing, list.silent) = (replies.missing, replies.silent);
         Ok(list)
     }
 
@@ -123,7 +125,7 @@ impl ClusterClients {
     pub(crate) async fn is_unforwarded(&self, target: OverrideTarget) -> bool {
         let replies = self.ask(Question::Unforwarded(target), None).await;
         let confirms = |answer: &Answer| matches!(answer, Answer::Unforwarded(true));
-        replies.silent.is_empty() && replies.answers.iter().all(confirms)
+        replies.failed.is_empty() && replies.answers.iter().all(confirms)
     }
 
     /// Refuses the block of a network that has all present clients of a service. A wrong prefix length,
@@ -171,11 +173,11 @@ impl ClusterClients {
             Answer::Ended(count) => *count,
             _ => 0,
         });
-        let warning = (!replies.silent.is_empty()).then(|| {
+        let warning = (!replies.failed.is_empty()).then(|| {
             Failure::new(
                 format!(
                     "`{}` has not said which connections it has ended",
-                    replies.silent.join("`, `")
+                    replies.failed.join("`, `")
                 ),
                 format!(
                     "`chinthe connections --client {}` shows the remaining ones",
@@ -296,9 +298,13 @@ impl ClusterClients {
                 Ok(None) => "its proxy doesn't answer".to_owned(),
                 Err(why @ NoAnswer::TooLarge) => format!("{why}; select fewer clients"),
                 Err(why @ NoAnswer::OtherVersion) => format!("{why}; run the command there"),
+                Err(why @ NoAnswer::Silent) => {
+                    replies.silent.push(node.clone());
+                    why.to_string()
+                }
                 Err(why) => why.to_string(),
             };
-            replies.silent.push(node.clone());
+            replies.failed.push(node.clone());
             replies.missing.push(MissingNode { node, reason });
         }
         replies.missing.sort_by(|a, b| a.node.cmp(&b.node));

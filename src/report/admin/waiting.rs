@@ -14,7 +14,6 @@ use super::overrides::{
 use crate::status::backend_goal::{POLL_INTERVAL, Rise, Usage, named_backends};
 use crate::status::goal::{BLOCKED_TIMEOUT, Goal, MOVE_TIMEOUT, candidate};
 use crate::status::{AdminState, ClientFilter, Connection, MemberState, Status};
-use chinthe_cluster::NoAnswer;
 use chinthe_core::OverrideTarget;
 
 /// After this time, the status counts each connection that began before. The other nodes' counts are
@@ -130,10 +129,7 @@ async fn search_lists(target: &OverrideTarget, status: &Status, daemon: &dyn Dae
             .connections
             .iter()
             .all(|one| one.backend_address.is_some());
-    let silent: Vec<_> = (list.missing.into_iter())
-        .filter(|missing| missing.reason == NoAnswer::Silent.to_string() && runs(&missing.node))
-        .map(|missing| missing.node)
-        .collect();
+    let silent: Vec<_> = list.silent.into_iter().filter(|node| runs(node)).collect();
     let is_forwarded =
         (status.services.iter()).any(|one| one.is_forwarded && !one.backends.is_empty());
     match open {

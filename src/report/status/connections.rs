@@ -61,6 +61,9 @@ pub struct ConnectionList {
     pub is_incomplete: bool,
     /// The nodes that were not asked, or have not answered.
     pub missing: Vec<MissingNode>,
+    /// Those of them that have ignored each repetition of the question.
+    #[serde(skip)]
+    pub silent: Vec<String>,
 }
 
 /// An open TCP connection or a UDP session of a client.
