@@ -127,6 +127,17 @@ fn begin(client: &Peer, route: Route, backend: &Peer) -> Route {
     backend.receive(1)[0].0
 }
 
+/// Returns a service with one session, and the routes of the client and of the backend to it.
+fn start_with_session(client: &Peer, backend: &Peer) -> (Service, Route, Route) {
+    let service = start(&Setup::default(), vec![listen_at(LOCALHOST)], &[backend]);
+    let route = Route {
+        local: LOCALHOST,
+        peer: service.address,
+    };
+    let session = begin(client, route, backend);
+    (service, route, session)
+}
+
 /// Stops the worker during `send`, so that it finds all those datagrams at once.
 fn while_held(service: &Service, send: impl FnOnce()) {
     let (report, is_held) = mpsc::channel();
@@ -318,12 +329,7 @@ fn each_datagram_of_a_run_counts_as_refused_and_each_path_check_in_it_is_answere
 #[test]
 fn each_datagram_of_a_run_counts_as_a_query_or_as_an_answer() {
     let (client, backend) = (Peer::at(LOCALHOST), Peer::at(LOCALHOST));
-    let service = start(&Setup::default(), vec![listen_at(LOCALHOST)], &[&backend]);
-    let route = Route {
-        local: LOCALHOST,
-        peer: service.address,
-    };
-    let session = begin(&client, route, &backend);
+    let (service, route, session) = start_with_session(&client, &backend);
     client.send(route, &run(9, 4));
     backend.receive(9);
     for (answers, sessions_that_wait) in [(4, 1), (4, 1), (2, 0)] {
@@ -364,12 +370,7 @@ fn a_closed_port_that_refuses_a_batch_leaves_the_rest_to_the_next_backend() {
 #[test]
 fn a_burst_of_answers_outlasts_a_busy_worker() {
     let (client, backend) = (Peer::at(LOCALHOST), Peer::at(LOCALHOST));
-    let service = start(&Setup::default(), vec![listen_at(LOCALHOST)], &[&backend]);
-    let route = Route {
-        local: LOCALHOST,
-        peer: service.address,
-    };
-    let session = begin(&client, route, &backend);
+    let (service, _, session) = start_with_session(&client, &backend);
     SockRef::from(&client.0)
         .set_recv_buffer_size(1 << 20)
         .unwrap();
