@@ -629,6 +629,22 @@ fn a_node_whose_fetches_all_fail_begins_four_a_second_in_a_cluster_of_any_size()
 }
 
 #[test]
+fn many_nodes_with_different_events_fetch_slowly_and_get_all() {
+    let mut cluster = Cluster::new(16, 16);
+    for (number, node) in (1..).zip(&mut cluster.nodes) {
+        // The second number keeps all fingerprints different.
+        node.endpoint.events().0.extend([number, 2000 * number]);
+    }
+    cluster.run(4 * SECOND);
+    let requests = cluster.count_requests(0, "events");
+    assert!((9..=11).contains(&requests), "{requests}");
+    cluster.run(2 * SECOND);
+    for node in &mut cluster.nodes {
+        assert_eq!(node.endpoint.events().0.range(..1000).count(), 16);
+    }
+}
+
+#[test]
 fn the_values_of_a_daemon_that_has_left_say_nothing_about_its_successor() {
     let entry = Entry {
         address: address(1),

@@ -23,8 +23,8 @@ const MAX_SETTLING_TIMES: u32 = 10;
 /// The shortest time between two pushes.
 const PUSH_INTERVAL: Duration = Duration::from_millis(100);
 /// In a large cluster the time between two pushes is this much for each peer. So a node receives at most
-/// 50 pushes per second.
-const PUSH_INTERVAL_PER_PEER: Duration = Duration::from_millis(20);
+/// 50 pushes per second. The same goes for the fetches of a table that can wait.
+const INTERVAL_PER_PEER: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Replica<T> {
@@ -98,8 +98,15 @@ impl<T: Table> Replica<T> {
             source.begin_fetch(now);
             let summary = to_json(&self.table.summary());
             asker.ask(self.subject, summary, [*node], now + FETCH_TIMEOUT);
-            self.may_fetch_at = now + SLOW_FETCH;
+            self.may_fetch_at = now + SLOW_FETCH.max(self.fetch_pause());
         }
+    }
+
+    /// The time between two fetches. While many nodes push rows, all fingerprints differ, and a fetch
+    /// mostly gets what the next pushes would bring.
+    fn fetch_pause(&self) -> Duration {
+        let pause = INTERVAL_PER_PEER * self.sources.len() as u32;
+        pause.min(T::SETTLING_TIME).max(MERGE_TIME)
     }
 
     /// The answer to another node's fetch.
@@ -124,7 +131,7 @@ impl<T: Table> Replica<T> {
         // If each failure began the next fetch, an overloaded node would soon fetch from all nodes at
         // once, and stay overloaded.
         if is_whole {
-            self.may_fetch_at = self.may_fetch_at.min(now + MERGE_TIME);
+            self.may_fetch_at = self.may_fetch_at.min(now + self.fetch_pause());
         }
     }
 
@@ -141,7 +148,7 @@ impl<T: Table> Replica<T> {
             for address in peers.values().filter_map(Peer::address) {
                 outbox.send(address, Header::Push { subject }, &rows);
             }
-            self.may_push_at = now + PUSH_INTERVAL.max(PUSH_INTERVAL_PER_PEER * peers.len() as u32);
+            self.may_push_at = now + PUSH_INTERVAL.max(INTERVAL_PER_PEER * peers.len() as u32);
         }
     }
 
