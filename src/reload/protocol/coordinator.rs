@@ -17,7 +17,7 @@
 //! |---|---|---|---|---|---|
 //! | `Node` | `Forecast` | none | all running nodes | if the file changes a client's way | if a finding concerns a service that is idle here |
 //! | `Upgrade` | `StartAndForecast` | none | the same | the same | the same |
-//! | `Cluster` | `StartAndForecast`, or `Start` after `apply` | all but those in `without` | those in `without` | the same | never |
+//! | `Cluster` | `StartAndForecast`, or `Start` after `apply` | all but those in `without`, and the unreachable ones that the file removes | the other running nodes | the same | never |
 //!
 //! With `--force` no bystander is asked, and `bystanders_to_ask` has two more such cases.
 
@@ -225,8 +225,8 @@ impl Coordinator {
         if self.command.force {
             return Vec::new();
         }
-        if let Scope::Cluster { without, .. } = &self.command.scope {
-            return self.running_nodes(|name| without.contains(name));
+        if self.is_for_cluster() {
+            return self.running_nodes(|name| !evidence.participants.contains_key(name));
         }
         // Only this node gets the file, and a witness never serves a client with it.
         let is_witness = evidence.own.config.cluster.is_witness(&self.view.node);

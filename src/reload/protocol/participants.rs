@@ -22,7 +22,7 @@ enum Objection {
 }
 
 /// Judges the `answers` to `Check`. Each expected node has to report the `own` configuration, unless
-/// it is in `without`, or is absent and removed by that configuration.
+/// it is in `without`, or is absent or unreachable and removed by that configuration.
 pub(super) fn judge_checks(
     view: &Membership,
     without: &[String],
@@ -32,10 +32,13 @@ pub(super) fn judge_checks(
     let mut participants = Participants::new();
     let mut objections = Vec::new();
     for (name, node) in &view.expected {
-        if without.contains(name) || node.is_removed_by(&own.config) {
+        let answer = answers.remove(name);
+        // A question gives up on a dead backup before the membership does.
+        let is_gone = matches!(answer, None | Some(Err(NoAnswer::Unreachable)));
+        if without.contains(name) || (is_gone && node.loses_entries_in(&own.config)) {
             continue;
         }
-        match judge_check(node, &own.checked, answers.remove(name)) {
+        match judge_check(node, &own.checked, answer) {
             Ok(checked) => drop(participants.insert(name.clone(), checked)),
             Err(objection) => objections.push((name.as_str(), node, objection)),
         }

@@ -5,12 +5,13 @@ use std::time::Duration;
 use super::*;
 use crate::trial::{Clients, ExpectedNode, KernelConnections, RoutingChange};
 use chinthe_config::{Config, ErrorReport, Failure};
+use chinthe_model::NamedNode;
 
 /// The handle of files is their digest.
 type Machine = Reloader<String, ()>;
 
 const NOW: Time = Time::ZERO;
-const RUNNING: &str = "[cluster]\nname = 'a'\nseeds = []\n\
+const RUNNING: &str = "[cluster]\nname = 'a'\nseeds = ['ha2.example']\n\
     [[vip]]\nname = 'v'\naddresses = ['192.0.2.69', '192.0.2.70']\ninterface = 'eth1'\n\
     [[service]]\nname = 'web'\nlisten = ['0.0.0.0:443']\nserver_names = ['a.org', 'b.org']\n";
 
@@ -49,7 +50,7 @@ fn run(
         host: "192.0.2.22".into(),
         is_absent,
         has_stopped: false,
-        entries: Vec::new(),
+        entries: vec![NamedNode::SeedName("ha2.example".into())],
     };
     let view = Membership {
         node: "ha1".into(),
@@ -120,6 +121,24 @@ fn a_removal_needs_force_while_a_running_node_does_not_answer() {
 }
 
 #[test]
+fn a_file_may_remove_a_node_that_turns_out_unreachable_but_none_of_its_ports() {
+    let refusal = |from: &str, to: &str, reason| {
+        let (command, trial) = ((cluster(&[], false), false), Ok(tried(from, to)));
+        refusal_of(run(command, false, &trial, &Err(reason)))
+    };
+    assert_eq!(refusal("'ha2.example'", "", NoAnswer::Unreachable), None);
+    assert!(refusal("'ha2.example'", "", NoAnswer::Late).is_some());
+    assert!(refusal("", "", NoAnswer::Unreachable).is_some());
+
+    let without_port = RUNNING.replace("'ha2.example'", "").replace(":443", ":444");
+    let error = refusal(RUNNING, &without_port, NoAnswer::Unreachable).unwrap();
+    assert!(
+        error.contains("clients of that node are unknown"),
+        "{error}"
+    );
+}
+
+#[test]
 fn a_witness_asks_the_bystanders_only_for_a_reload_of_the_cluster() {
     let (files, mut candidate) = tried(":443", ":444");
     std::sync::Arc::make_mut(&mut candidate.config)
@@ -139,7 +158,7 @@ fn a_witness_asks_the_bystanders_only_for_a_reload_of_the_cluster() {
 fn a_node_does_not_reload_the_cluster_without_itself() {
     let listed = "nodes = { ha1 = '192.0.2.21', ha2 = '192.0.2.22' }";
     let command = (cluster(&["ha1", "ha2"], false), true);
-    let trial = Ok(tried("seeds = []", listed));
+    let trial = Ok(tried("seeds = ['ha2.example']", listed));
     let error = refusal_of(run(command, false, &trial, &Err(NoAnswer::Late))).unwrap();
     assert!(error.contains("`ha1` is this node"), "{error}");
 }

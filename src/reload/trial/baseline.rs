@@ -198,9 +198,14 @@ impl ExpectedNode {
     /// Whether the node is absent, and `new` no longer names it. A node that gets another address
     /// or name counts as removed.
     pub fn is_removed_by(&self, new: &Config) -> bool {
+        self.is_absent && self.loses_entries_in(new)
+    }
+
+    /// Whether the running configuration names the node, and `new` doesn't.
+    pub(crate) fn loses_entries_in(&self, new: &Config) -> bool {
         let mut new_entries = new.cluster.named_nodes();
         let is_kept = new_entries.any(|new| self.entries.iter().any(|old| old.is_same_node(&new)));
-        self.is_absent && !self.entries.is_empty() && !is_kept
+        !self.entries.is_empty() && !is_kept
     }
 }
 

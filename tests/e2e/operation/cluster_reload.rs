@@ -175,11 +175,6 @@ fn reload_beside_dead_ha3(sandbox: Sandbox, text: &str) -> Result<Cluster, Box<d
     })?;
     cluster.node("ha3")?.power_off()?;
     assert_dead_ha3_prevents_it(ha1)?;
-    // A question gives up on a quiet backup before the membership does.
-    cluster.wait_for("the death of ha3", || {
-        let members = cluster::members(ha1);
-        (members.get("ha3")).is_some_and(|state| state != "alive" && state != "suspect")
-    })?;
     cluster.lab.nodes()[..2]
         .iter()
         .try_for_each(|node| fs::write(node.config(), text))?;
