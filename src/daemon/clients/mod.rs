@@ -3,6 +3,7 @@
 
 mod answers;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,11 +39,47 @@ pub(crate) struct ClusterClients {
 #[derive(Default)]
 struct Replies {
     answers: Vec<Answer>,
-    missing: Vec<MissingNode>,
-    /// The nodes that were asked in vain.
-    failed: Vec<String>,
-    /// See [`ConnectionList::silent`].
-    silent: Vec<String>,
+    missing: BTreeMap<String, Missing>,
+}
+
+/// Why a node's part is missing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Missing {
+    /// The node doesn't run, and was not asked.
+    Absent,
+    ProxyHangs,
+    NoAnswer(NoAnswer),
+}
+
+impl Missing {
+    fn to_text(self) -> String {
+        match self {
+            Self::Absent => NoAnswer::Unreachable.to_string(),
+            Self::ProxyHangs => "its proxy doesn't answer".to_owned(),
+            Self::NoAnswer(why @ NoAnswer::TooLarge) => format!("{why}; select fewer clients"),
+            Self::NoAnswer(why @ NoAnswer::OtherVersion) => format!("{why}; run the command there"),
+            Self::NoAnswer(why) => why.to_string(),
+        }
+    }
+}
+
+impl Replies {
+    fn missing_nodes(&self) -> Vec<MissingNode> {
+        let describe = |(node, why): (&String, &Missing)| MissingNode {
+            node: node.clone(),
+            reason: why.to_text(),
+        };
+        self.missing.iter().map(describe).collect()
+    }
+
+    fn nodes_where(&self, is_selected: impl Fn(Missing) -> bool) -> Vec<String> {
+        let selected = self.missing.iter().filter(|(_, why)| is_selected(**why));
+        selected.map(|(node, _)| node.clone()).collect()
+    }
+
+    fn asked_in_vain(&self) -> Vec<String> {
+        self.nodes_where(|why| why != Missing::Absent)
+    }
 }
 
 impl ClusterClients {
@@ -70,7 +107,11 @@ impl ClusterClients {
                 filter.node.as_deref(),
             )
             .await;
-        let mut list = ConnectionList::default();
+        let mut list = ConnectionList {
+            missing: replies.missing_nodes(),
+            silent: replies.nodes_where(|why| why == Missing::NoAnswer(NoAnswer::Silent)),
+            ..ConnectionList::default()
+        };
         for answer in replies.answers {
             if let Answer::Connections(part) = answer {
                 list.extend(part.connections);
@@ -79,18 +120,17 @@ impl ClusterClients {
                 list.not_relayed = list.not_relayed.saturating_add(part.not_relayed);
             }
         }
-        for missing in &replies.missing {
+        for missing in replies.missing.keys() {
             let counts = connections::of_running_members(
                 &latest.snapshot.others.directory,
                 &latest.snapshot.core.cluster,
             );
             let services = latest.snapshot.node.config.services.iter();
             let selected = services.filter(|service| filter.has_service(&service.name));
-            let open = selected
-                .filter_map(|service| Some(counts.get(&*missing.node)?.get(&service.id.0)?.0));
+            let open =
+                selected.filter_map(|service| Some(counts.get(&**missing)?.get(&service.id.0)?.0));
             list.elsewhere = open.fold(list.elsewhere, u64::saturating_add);
         }
-        (list.missing, list.silent) = (replies.missing, replies.silent);
         Ok(list)
     }
 
@@ -99,6 +139,7 @@ impl ClusterClients {
         let replies = self
             .ask(Question::Clients(filter.clone()), filter.node.as_deref())
             .await;
+        let missing = replies.missing_nodes();
         let rows = replies.answers.into_iter().flat_map(|answer| match answer {
             Answer::Clients(part) => part.clients,
             _ => Vec::new(),
@@ -117,7 +158,7 @@ impl ClusterClients {
         let forwarded = latest.snapshot.node.config.forwarded_services();
         list.not_relayed = forwarded.map(|service| service.name.clone()).collect();
         list.not_relayed.retain(|name| filter.has_service(name));
-        list.missing = replies.missing;
+        list.missing = missing;
         Ok(list)
     }
 
@@ -125,7 +166,7 @@ impl ClusterClients {
     pub(crate) async fn is_unforwarded(&self, target: OverrideTarget) -> bool {
         let replies = self.ask(Question::Unforwarded(target), None).await;
         let confirms = |answer: &Answer| matches!(answer, Answer::Unforwarded(true));
-        replies.failed.is_empty() && replies.answers.iter().all(confirms)
+        replies.asked_in_vain().is_empty() && replies.answers.iter().all(confirms)
     }
 
     /// Refuses the block of a network that has all present clients of a service. A wrong prefix length,
@@ -173,11 +214,12 @@ impl ClusterClients {
             Answer::Ended(count) => *count,
             _ => 0,
         });
-        let warning = (!replies.failed.is_empty()).then(|| {
+        let failed = replies.asked_in_vain();
+        let warning = (!failed.is_empty()).then(|| {
             Failure::new(
                 format!(
                     "`{}` has not said which connections it has ended",
-                    replies.failed.join("`, `")
+                    failed.join("`, `")
                 ),
                 format!(
                     "`chinthe connections --client {}` shows the remaining ones",
@@ -272,12 +314,7 @@ impl ClusterClients {
         let is_selected = |name: &str| only.is_none_or(|only| only == name);
         let selected = other_nodes(&latest).filter(|(name, _)| is_selected(name));
         let (running, absent): (Vec<_>, Vec<_>) = selected.partition(|(_, is_running)| *is_running);
-        replies
-            .missing
-            .extend(absent.into_iter().map(|(node, _)| MissingNode {
-                node,
-                reason: NoAnswer::Unreachable.to_string(),
-            }));
+        (replies.missing).extend(absent.into_iter().map(|(node, _)| (node, Missing::Absent)));
         let name = &latest.snapshot.node.identity.name;
         let (observer, own_question) = (Arc::clone(&self.observer), question.clone());
         let own =
@@ -290,24 +327,12 @@ impl ClusterClients {
             answers.insert(name.clone(), Ok(own.await.ok().flatten()));
         }
         for (node, answer) in answers {
-            let reason = match answer {
-                Ok(Some(answer)) => {
-                    replies.answers.push(answer);
-                    continue;
-                }
-                Ok(None) => "its proxy doesn't answer".to_owned(),
-                Err(why @ NoAnswer::TooLarge) => format!("{why}; select fewer clients"),
-                Err(why @ NoAnswer::OtherVersion) => format!("{why}; run the command there"),
-                Err(why @ NoAnswer::Silent) => {
-                    replies.silent.push(node.clone());
-                    why.to_string()
-                }
-                Err(why) => why.to_string(),
-            };
-            replies.failed.push(node.clone());
-            replies.missing.push(MissingNode { node, reason });
+            match answer {
+                Ok(Some(answer)) => replies.answers.push(answer),
+                Ok(None) => _ = replies.missing.insert(node, Missing::ProxyHangs),
+                Err(why) => _ = replies.missing.insert(node, Missing::NoAnswer(why)),
+            }
         }
-        replies.missing.sort_by(|a, b| a.node.cmp(&b.node));
         replies
     }
 }
