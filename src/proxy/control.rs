@@ -20,7 +20,6 @@ use crate::context::{AcceptedClient, WorkerConfig, WorkerContext, WorkerShared};
 use crate::counters::totals::{
     BackendCounters, Counters, Forwarded, ServiceCounters, ServiceLoad, Traffic,
 };
-use crate::counters::worker::WorkerCounters;
 use crate::limits::descriptors::DescriptorBudget;
 use crate::model::clock::now;
 use crate::model::plan::{MovedService, Plan, ServiceIndex};
@@ -405,26 +404,38 @@ impl Proxy {
 
     /// All counters since the start, summed over the workers.
     pub fn counters(&self) -> Counters {
-        self.sum_counters(|worker| worker.backend_ids().collect())
+        self.sum_counters(|table| {
+            let used = table.counters.iter().flat_map(|one| one.used_backends());
+            let open = table.open_connections().map(|(backend, _)| backend);
+            used.chain(open.filter(|id| table.has_backend(*id)))
+                .collect()
+        })
     }
 
-    /// The same, but [`Counters::backends`] has only the selected ones.
+    /// The same, but [`Counters::backends`] has the selected ones of the plan, also those without clients.
     pub fn counters_of(&self, mut selected: Vec<BackendId>) -> Counters {
-        self.sum_counters(|worker| {
-            selected.retain(|id| worker.backend(*id).is_some());
+        self.sum_counters(|table| {
+            selected.retain(|id| table.has_backend(*id));
             selected
         })
     }
 
-    /// `select` chooses among the backends of one worker. All workers have the same ones.
-    fn sum_counters(&self, select: impl FnOnce(&WorkerCounters) -> Vec<BackendId>) -> Counters {
+    /// `select` chooses among the backends of the plan.
+    fn sum_counters(&self, select: impl FnOnce(&ServiceTable) -> Vec<BackendId>) -> Counters {
         let mut sum = self.sum_services();
         let table = self.service_table();
-        let selected = table.counters.first().map(|worker| select(worker));
-        let selected = selected.into_iter().flatten();
-        sum.backends = selected
+        let mut selected = select(&table);
+        // Numbers are faster to sort than counters, and this sort merges the workers' ordered runs.
+        selected.sort_by_key(|id| id.0);
+        selected.dedup();
+        sum.backends = (selected.into_iter())
             .map(|id| (id, BackendCounters::default()))
             .collect();
+        sum.full_endpoints = table.pools.full_endpoints().collect();
+        // The rest reads each address.
+        if sum.backends.is_empty() {
+            return self.add_forwarded(sum);
+        }
         for counters in &table.counters {
             counters.add_backends_to(&mut sum.backends);
         }
@@ -432,7 +443,6 @@ impl Proxy {
             .traffic()
             .filter(|(_, traffic)| *traffic != Traffic::default())
             .collect();
-        sum.full_endpoints = table.pools.full_endpoints().collect();
         for (backend, open) in table.open_connections() {
             if let Some(counters) = sum.backends.get_mut(&backend) {
                 counters.active += open as u64;

@@ -402,6 +402,11 @@ impl ServiceTable {
         })
     }
 
+    /// Whether the plan has this backend. The counters of all workers have the same ones.
+    pub(crate) fn has_backend(&self, id: BackendId) -> bool {
+        (self.counters.first()).is_some_and(|worker| worker.backend(id).is_some())
+    }
+
     /// What the workers share of each address, with the plan of its service.
     pub(crate) fn addresses(
         &self,

@@ -21,7 +21,7 @@ pub struct Counters {
     pub services: BTreeMap<ServiceId, ServiceCounters>,
     /// The load of each service, without the connections of the kernel.
     pub loads: BTreeMap<ServiceId, ServiceLoad>,
-    /// The backends of the current plan.
+    /// The backends of the current plan that have had clients on this node.
     pub backends: BTreeMap<BackendId, BackendCounters>,
     /// The addresses of backends that have had connections, each since its backend has it.
     pub addresses: BTreeMap<EndpointId, Traffic>,

@@ -1,8 +1,9 @@
 //! The counters that one worker writes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use strum::VariantArray;
@@ -48,8 +49,21 @@ pub(crate) struct WorkerServiceCounters {
     queue_duration: WorkerHistogram<{ QUEUE_DURATION_BOUNDS.len() + 1 }>,
 }
 
+/// A backend gets its counts with its first client. So those of a backup need no memory, and no time
+/// in a status.
 #[derive(Debug, Default)]
-pub(crate) struct WorkerBackendCounters {
+pub(crate) struct WorkerBackendCounters(OnceLock<Box<BackendCounts>>);
+
+impl Deref for WorkerBackendCounters {
+    type Target = BackendCounts;
+
+    fn deref(&self) -> &BackendCounts {
+        self.0.get_or_init(Box::default)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct BackendCounts {
     pub(crate) connections: Count,
     connect_failures: [Count; ConnectFailure::VARIANTS.len()],
     pub(crate) received: Count,
@@ -132,20 +146,29 @@ impl WorkerCounters {
         }
     }
 
-    /// The ids of the plan's backends.
-    pub(crate) fn backend_ids(&self) -> impl Iterator<Item = BackendId> {
-        self.backends.keys().copied()
+    /// The ids of the plan's backends for which this worker has counted something.
+    pub(crate) fn used_backends(&self) -> impl Iterator<Item = BackendId> {
+        let used = self
+            .backends
+            .iter()
+            .filter(|(_, one)| one.0.get().is_some());
+        used.map(|(id, _)| *id)
     }
 
     /// Adds the counters of some of the plan's backends to their `sums`.
     pub(crate) fn add_backends_to(&self, sums: &mut BTreeMap<BackendId, BackendCounters>) {
-        if sums.len() == self.backends.len() {
-            // A search for each would take longer than all the rest.
-            let pairs = self.backends.values().zip(sums.values_mut());
-            return pairs.for_each(|(counters, sum)| counters.add_to(sum));
-        }
+        // For many backends, a search for each would take longer than all the rest.
+        let are_few = sums.len() < self.backends.len() / 16;
+        let mut in_order = self.backends.iter();
         for (id, sum) in sums {
-            self.backends[id].add_to(sum);
+            let found = if are_few {
+                self.backends.get_key_value(id)
+            } else {
+                in_order.find(|(own, _)| *own == id)
+            };
+            if let Some(counts) = found.and_then(|(_, one)| one.0.get()) {
+                counts.add_to(sum);
+            }
         }
     }
 }
@@ -219,7 +242,7 @@ impl WorkerServiceCounters {
     }
 }
 
-impl WorkerBackendCounters {
+impl BackendCounts {
     pub(crate) fn count_connect_failure(&self, failure: ConnectFailure) {
         self.connect_failures[failure as usize].add(1);
     }
@@ -338,6 +361,33 @@ mod tests {
         let latest: Vec<_> = counters.connects().collect();
         assert_eq!(latest[1], (1, Duration::from_micros(251)));
         assert_eq!(latest[12], (1, Duration::from_secs(60)));
+    }
+
+    #[test]
+    fn each_sum_gets_the_counts_of_its_backend_among_few_or_many_sums() {
+        let all = (0..100).map(|id| (BackendId(id), Arc::default()));
+        let worker = WorkerCounters {
+            services: Vec::new(),
+            backends: all.collect(),
+        };
+        for id in (0..100).step_by(3) {
+            worker.backends[&BackendId(id)].connections.add(id + 1);
+        }
+        for step in [1, 2, 50] {
+            let ids = (0..100).step_by(step);
+            let mut sums = ids
+                .map(|id| (BackendId(id), BackendCounters::default()))
+                .collect();
+            worker.add_backends_to(&mut sums);
+            for (BackendId(id), sum) in sums {
+                assert_eq!(sum.connections, if id % 3 == 0 { id + 1 } else { 0 });
+            }
+        }
+        assert!(
+            worker
+                .used_backends()
+                .eq((0..100).step_by(3).map(BackendId))
+        );
     }
 
     #[test]

@@ -209,8 +209,14 @@ impl Service {
         read_to_end(&mut self.connect())
     }
 
+    /// With zeros for the backends that have had no client.
     pub(super) fn counters(&self) -> Counters {
-        self.proxy.counters()
+        let mut counters = self.proxy.counters();
+        let table = self.proxy.service_table();
+        for id in (0..128).map(BackendId).filter(|id| table.has_backend(*id)) {
+            counters.backends.entry(id).or_default();
+        }
+        counters
     }
 
     pub(super) fn service_counters(&self) -> ServiceCounters {

@@ -144,8 +144,7 @@ fn backend_status(
         let text = format!("drained by its {source}");
         Confidential::new(&text, &text)
     });
-    let counted = counters.backends.get(&id);
-    let traffic = counted.cloned().unwrap_or_default();
+    let traffic = counters.backends.get(&id).cloned().unwrap_or_default();
     let limit_use = snapshot.core.limits.get(&id);
     status::Backend {
         name: configured.name.clone(),
@@ -178,7 +177,7 @@ fn backend_status(
             .collect(),
         weight: backend.weight,
         connections_active: traffic.active,
-        connections_total: counted.map(|counted| counted.connections),
+        connections_total: Some(traffic.connections),
         connections_elsewhere: others.get(&id.0).map_or(0, |(open, _)| *open),
         total_elsewhere: others.get(&id.0).map_or(0, |(_, total)| *total),
         connections_limit: limit_use.map(|of_cluster| of_cluster.limit),

@@ -593,8 +593,7 @@ pub struct Backend {
     pub weight: u16,
     /// The open connections from this node to the backend.
     pub connections_active: u64,
-    /// The connections from this node to the backend since this node's start; absent while the
-    /// proxy has no counters for it.
+    /// The connections from this node to the backend since this node's start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
     /// The open connections from the other nodes to the backend; absent at 0. This number is about two

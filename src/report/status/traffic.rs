@@ -52,11 +52,9 @@ impl TrafficWatch {
         }
         let occupied_before = std::mem::take(&mut self.occupied);
         for endpoint in &counters.full_endpoints {
-            let Some(counted) = counters.backends.get(&endpoint.backend) else {
-                continue;
-            };
             self.full_backends.insert(endpoint.backend, now);
-            let numbers = (counted.connections, counted.active);
+            let counted = counters.backends.get(&endpoint.backend);
+            let numbers = counted.map_or((0, 0), |one| (one.connections, one.active));
             let before = occupied_before.get(endpoint).copied();
             let unchanged = before.filter(|(earlier, _)| *earlier == numbers);
             self.occupied
@@ -84,5 +82,23 @@ impl TrafficWatch {
     pub(crate) fn may_lack_source_ports(&self, now: Time) -> bool {
         let mut shortages = self.port_shortages.values();
         shortages.any(|(_, at)| now.since(*at) < TIME_WAIT + RECENT)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_that_only_other_nodes_have_filled_is_at_its_limit() {
+        let endpoint = EndpointId::new("192.0.2.1:80".parse().unwrap(), BackendId(1));
+        let counters = Counters {
+            full_endpoints: [endpoint].into(),
+            ..Counters::default()
+        };
+        let mut watch = TrafficWatch::default();
+        watch.update(&counters, Time::ZERO);
+        watch.update(&counters, Time::ZERO + RECENT);
+        assert!(watch.is_at_connection_limit_since(endpoint, Time::ZERO));
     }
 }
