@@ -12,6 +12,7 @@ use super::context::{Client, Context};
 use super::daemon::{ReloadScope, refresh, status_with_traffic};
 use super::http::{Reply, closing, flag, json, parameter, problem, with_header};
 use super::{events_api, history_api, monitoring_api, openapi, operator_api, page, waiting};
+use crate::status::Status;
 
 const ADOPT: &str = "/api/v1/adopt";
 const CLIENTS: &str = "/api/v1/clients";
@@ -182,8 +183,14 @@ async fn status(
     Ok(if is_page {
         page::page(&status, query, context, visitor)
     } else {
-        json(&status)
+        status_as_json(&status)
     })
+}
+
+/// Generic code in an `async fn` is compiled in the crate that polls it, which is optimized for size.
+#[inline(never)]
+fn status_as_json(status: &Status) -> Reply {
+    json(status)
 }
 
 async fn list(
