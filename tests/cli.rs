@@ -16,7 +16,7 @@ use chinthe_report::admin::{
 use chinthe_report::status::{Problem, Status};
 use chinthe_report::telemetry::MetricsFormat;
 use serde_json::json;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 fn chinthe(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_chinthe"));
@@ -56,8 +56,8 @@ impl Node {
         let sources = Sources {
             daemon: Box::new(daemon),
             events: EventLog::default(),
-
             names,
+            owed_replies: watch::Sender::default(),
         };
         let (stop, stopped) = oneshot::channel();
         let thread = thread::spawn(move || {

@@ -35,6 +35,8 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 /// name server may start later than this node.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ADDRESSES_PER_SEED: usize = 16;
+/// How long a replaced daemon waits for the replies that its admin server still owes.
+const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The handle of the background thread. Dropping it stops the thread.
 pub(super) struct BackgroundThread {
@@ -75,6 +77,12 @@ impl BackgroundThread {
             .spawn(move || {
                 runtime.block_on(async move {
                     let inbox = &tasks.inbox;
+                    let owed_replies = tasks.sources.owed_replies.clone();
+                    let end = async {
+                        if stopped.await.is_ok() {
+                            let _ = timeout(LAST_REPLIES_TIMEOUT, owed_replies.closed()).await;
+                        }
+                    };
                     let all = async {
                         tokio::join!(
                             tasks.run_link,
@@ -91,7 +99,7 @@ impl BackgroundThread {
                     };
                     tokio::select! {
                         _ = all => {}
-                        _ = stopped => {}
+                        () = end => {}
                     }
                 });
                 // The checks of a trial must not delay the end of the process.
@@ -101,6 +109,14 @@ impl BackgroundThread {
             stop: Some(stop),
             thread: Some(thread),
         })
+    }
+
+    /// Stops the thread when the admin server has sent the replies that it owes.
+    pub(super) fn finish(mut self) {
+        if let Some(stop) = self.stop.take() {
+            // The send fails only if the thread has ended.
+            let _ = stop.send(());
+        }
     }
 }
 

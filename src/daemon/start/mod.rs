@@ -229,7 +229,9 @@ fn wind_down(
         DriverExit::Replaced(replaced) => {
             // The new daemon writes only when this one has ceased to.
             last_write.finish();
-            replaced.move_connections(proxy)
+            let outcome = replaced.move_connections(proxy);
+            background.finish();
+            outcome
         }
         DriverExit::Unused => {
             last_write.finish();

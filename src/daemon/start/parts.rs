@@ -177,6 +177,7 @@ pub(super) fn start_parts(
             daemon: Box::new(daemon),
             events: report.events.log.clone(),
             names,
+            owed_replies: watch::Sender::default(),
         },
         run_link: Box::pin(run_link),
         answer_questions: Box::pin(async {

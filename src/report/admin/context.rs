@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use super::access::{ListenerLimit, Transport};
@@ -18,10 +18,10 @@ use super::host_names::HostNames;
 /// Everything that an endpoint needs for its reply.
 pub(super) struct Context {
     pub(super) daemon: Box<dyn Daemon>,
-
     pub(super) names: HostNames,
     pub(super) events: EventLog,
     pub(super) requests: RequestCounter,
+    pub(super) owed_replies: watch::Sender<()>,
 }
 
 /// The client at the other end of a connection.

@@ -152,9 +152,10 @@ pub struct Sources {
     pub daemon: Box<dyn Daemon + Send>,
     /// The latest events.
     pub events: EventLog,
-
     /// The host names of this node. Requests over TCP with another `Host` are refused.
     pub names: HostNames,
+    /// Has a receiver for each request without a reply that a client must not repeat, such as an upgrade.
+    pub owed_replies: watch::Sender<()>,
 }
 
 /// The longest time for which a node waits for the others' answers to a question about clients.

@@ -224,6 +224,8 @@ async fn administer(
     context: &Context,
 ) -> Reply {
     let (daemon, query) = (&*context.daemon, request.uri().query().unwrap_or_default());
+    // Hyper writes the reply before another task of this thread can see that it is no longer owed.
+    let _owed = context.owed_replies.subscribe();
     match path {
         ADOPT => operator_api::adopt(request, operator, daemon).await,
         FORGET => operator_api::forget(request, operator, daemon).await,

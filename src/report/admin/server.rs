@@ -122,6 +122,7 @@ async fn serve_with_limits(
         daemon,
         names,
         events,
+        owed_replies,
     } = sources;
     let requests = RequestCounter::new(routes::PATHS.into_iter());
     let context = Rc::new(Context {
@@ -129,6 +130,7 @@ async fn serve_with_limits(
         names,
         events,
         requests,
+        owed_replies,
     });
     let serve_tcp = async {
         let Some(tcp) = tcp else {

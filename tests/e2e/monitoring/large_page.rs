@@ -20,7 +20,7 @@ use chinthe_report::admin::{
 use chinthe_report::status::{ClientFilter, ClientList, Status};
 use chinthe_report::telemetry::{MetricsFormat, Record};
 use serde_json::{Value, json};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::monitoring::page::{choose, enter_token, is_installed, take_pictures};
 use crate::support::browser::Browser;
@@ -171,6 +171,7 @@ fn serve_page(listener: TcpListener, holder: Arc<AtomicUsize>, backends: usize, 
         events.push(event(number));
     }
     let sources = Sources {
+        owed_replies: watch::Sender::default(),
         daemon: Box::new(LargeCluster {
             holder,
             backends,

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::Child;
 use std::time::{Duration, Instant, SystemTime};
 
 use chinthe_lab::{Lab, Node, Sandbox, holds_within};
@@ -15,6 +15,7 @@ use crate::support::cluster::{self, FAILOVER, WAIT_TIMEOUT, backend, is_ready};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::problems::{await_listed, await_none, await_problem, problems};
 use crate::support::program::Program;
+use crate::support::strace::disturb_thread;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(overrides_and_events_outlast_a_power_cut_of_all_nodes),
@@ -152,24 +153,10 @@ fn disturb_disk(lab: &Lab, node: &Node, inject: &str) -> Result<Child, Box<dyn E
         let before = written_at(node);
         before[1].is_some() && !holds_within(Duration::from_secs(1), || written_at(node) != before)
     })?;
-    let threads = fs::read_dir(format!("/proc/{}/task", node.daemon()?))?.flatten();
-    let read = |thread: &fs::DirEntry, name| {
-        fs::read_to_string(thread.path().join(name)).unwrap_or_default()
-    };
-    let disk = { threads }.find(|thread| read(thread, "comm") == "disk\n");
-    let disk = disk.ok_or("no thread writes to the disk")?;
-    let mut strace = node.machine().command("strace");
-    strace
-        .arg("-p")
-        .arg(disk.file_name())
-        .arg(format!("--inject={inject}"));
-    strace.arg("-P").arg(file(node, "tmp"));
-    strace.arg("-P").arg(node.machine().state_directory());
-    let strace = strace.stderr(Stdio::null()).spawn()?;
-    lab.wait_for("strace to attach", WAIT_TIMEOUT, || {
-        !read(&disk, "status").contains("TracerPid:\t0\n")
-    })?;
-    Ok(strace)
+    disturb_thread((lab, node), "disk", inject, |strace| {
+        strace.arg("-P").arg(file(node, "tmp"));
+        strace.arg("-P").arg(node.machine().state_directory());
+    })
 }
 
 fn a_kill_at_each_step_of_a_write_leaves_the_earlier_or_the_later_overrides(

@@ -14,12 +14,13 @@ use crate::operation::reload_vips::with_second_vip;
 use crate::support::cluster::{self, CHINTHE, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend};
 use crate::support::echo::{assert_all_survive, listen_on};
 use crate::support::edit::Edit;
-use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{INSTALLED, install, previous_release};
 use crate::support::reload::{answers, change, digest, file, ready, term};
+use crate::support::strace::disturb_thread;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(upgrades_of_all_nodes_lose_no_request_and_no_connection),
@@ -37,6 +38,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_cluster_gets_new_daemons_on_all_nodes_or_on_none).long(),
     test_fn!(a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash).long(),
     test_fn!(a_new_binary_starts_with_the_running_configuration_if_the_file_is_refused),
+    test_fn!(an_old_daemon_that_is_slow_to_answer_still_reports_its_upgrade),
     test_fn!(events_continue_through_two_upgrades).long(),
     test_fn!(a_long_interval_keeps_vip_and_connections).long(),
     test_fn!(a_rolling_upgrade_from_the_previous_release_loses_nothing).long(),
@@ -76,6 +78,22 @@ fn upgrade(node: &Node) -> Result<Pid, Box<dyn Error>> {
 
 fn has_ended(process: Pid) -> bool {
     test_kill_process(process).is_err()
+}
+
+fn an_old_daemon_that_is_slow_to_answer_still_reports_its_upgrade(sandbox: Sandbox) -> Outcome {
+    if !is_installed("strace", "strace") {
+        return Ok(());
+    }
+    let lab = cluster::default_cluster(sandbox).nodes(1).start()?;
+    let ha1 = lab.node("ha1")?;
+    lab.wait_for("ha1 to be ready", WAIT_TIMEOUT, || cluster::is_ready(ha1))?;
+    // As on a full processor: the thread of the admin server runs long after each wake-up.
+    let late = "/^epoll_p?wait$:delay_exit=900ms";
+    let mut strace = disturb_thread((&lab, ha1), "background", late, |_| ())?;
+    let old = upgrade(ha1)?;
+    lab.wait_for("the end of the old daemon", WAIT_TIMEOUT, || has_ended(old))?;
+    strace.wait()?;
+    Ok(())
 }
 
 /// Checks that no request has failed since `began`, and that ha1 has held the VIP all the time.

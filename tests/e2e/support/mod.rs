@@ -29,5 +29,6 @@ pub(crate) mod session_process;
 pub(crate) mod shop;
 pub(crate) mod sniffer;
 pub(crate) mod ssh;
+pub(crate) mod strace;
 
 pub(crate) use chinthe_shared::{mixed_traffic, tls};

@@ -14,7 +14,7 @@ use std::sync::LazyLock;
 use std::thread;
 use std::time::Instant as Clock;
 
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::*;
 use crate::admin::{
@@ -169,6 +169,7 @@ impl Server {
             daemon: Box::new(daemon),
             events,
             names: HostNames::new(&["x"], ""),
+            owed_replies: watch::Sender::default(),
         };
         let (stop, stopped) = oneshot::channel();
         let thread = thread::spawn(move || {
