@@ -432,7 +432,7 @@ impl Proxy {
             .map(|id| (id, BackendCounters::default()))
             .collect();
         sum.full_endpoints = table.pools.full_endpoints().collect();
-        // The rest reads each address.
+        // The rest reads each address, which is in vain without a backend.
         if sum.backends.is_empty() {
             return self.add_forwarded(sum);
         }

@@ -26,7 +26,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the new daemon checks whether all connections have arrived. New clients wait for that.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long the old daemon keeps its admin server running at the end, to finish the requests that it
-/// has accepted. It waits longer for those that a client must not repeat.
+/// has accepted. `BackgroundThread::finish` then waits for those that a client must not repeat.
 const ADMIN_TIME: Duration = Duration::from_millis(600);
 
 /// Refuses an upgrade if this process can't open the `sockets` of the old daemon's connections.

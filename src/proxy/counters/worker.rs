@@ -49,8 +49,8 @@ pub(crate) struct WorkerServiceCounters {
     queue_duration: WorkerHistogram<{ QUEUE_DURATION_BOUNDS.len() + 1 }>,
 }
 
-/// A backend gets its counts with its first client. So those of a backup need no memory, and no time
-/// in a status.
+/// A backend gets its counts with its first client. Until then they need no memory, and no time in a
+/// status. On a node that holds no VIP, that is true of most backends.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerBackendCounters(OnceLock<Box<BackendCounts>>);
 

@@ -17,7 +17,7 @@
 //! |---|---|---|---|---|---|
 //! | `Node` | `Forecast` | none | all running nodes | if the file changes a client's way | if a finding concerns a service that is idle here |
 //! | `Upgrade` | `StartAndForecast` | none | the same | the same | the same |
-//! | `Cluster` | `StartAndForecast`, or `Start` after `apply` | all but those in `without`, and the unreachable ones that the file removes | the other running nodes | the same | never |
+//! | `Cluster` | `StartAndForecast`, or `Start` after `apply` | all that are neither in `without`, nor unreachable and removed by the file | the other running nodes | the same | never |
 //!
 //! With `--force` no bystander is asked, and `bystanders_to_ask` has two more such cases.
 
